@@ -27,6 +27,7 @@ from cloudpickle import cloudpickle
 
 from grid.api.analysis import purity
 from grid.api.errors import warn
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
 
@@ -34,14 +35,8 @@ COMPARED_BYTES_WARN = 100 << 20
 """Of captured data, pickled again only to see whether it changed: worth a word."""
 CHUNK_BYTES = 256 << 10
 """Compared at once: a copy that stays in the processor's cache costs next to nothing."""
-_CONSTANT = (
-    int,
-    float,
-    complex,
-    str,
-    bytes,
-    bool,
-    type(None),
+_CONSTANT: tuple[type, ...] = (
+    *SCALARS,
     types.ModuleType,
     types.BuiltinFunctionType,
     range,

@@ -30,11 +30,11 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sized
 from functools import partial
-from operator import is_
 from typing import Any, Final
 
 from grid.api.analysis.uses import OBJECT, Uses, is_own, plain, uses_of
 from grid.api.errors import GridError
+from grid.api.pickling.definitions import SCALARS, same_objects
 
 NAME: Final = "watched"
 """Of what `watched` returns, among the states around a function."""
@@ -49,22 +49,23 @@ SHARE: Final = 20
 CHEAP_NS: Final = 100_000
 """A look that takes less is worth it after each bundle's last task."""
 _DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
-_CONSTANT: Final = (
-    *(int, float, complex, str, bytes, bool, range, type(None), types.BuiltinFunctionType, partial),
+_CONSTANT: Final[tuple[type, ...]] = (
+    *SCALARS,
+    range,
+    types.BuiltinFunctionType,
+    partial,
     *_DEFINED,
 )
 _LOOKED_INTO: Final = (
-    *(
-        "argparse",
-        "array",
-        "builtins",
-        "collections",
-        "configparser",
-        "itertools",
-        "numpy",
-        "types",
-        "xml.etree.ElementTree",
-    ),
+    "argparse",
+    "array",
+    "builtins",
+    "collections",
+    "configparser",
+    "itertools",
+    "numpy",
+    "types",
+    "xml.etree.ElementTree",
     "_codecs",
 )
 """Modules whose objects hold what is put there and nothing else."""
@@ -360,7 +361,7 @@ class Guard:
                 self._argument_due = end + SHARE * (called - start + end - returned)
                 changed = before != after
             else:
-                changed = not _same(before, after) and _picture(before) != _picture(after)
+                changed = not same_objects(before, after) and _picture(before) != _picture(after)
             if changed and not _shares(value, item):
                 self._tell(ARGUMENT)
             return value
@@ -423,10 +424,6 @@ def _parts(contents: list[Any]) -> list[Any]:
         elif isinstance(part, list | set | deque):
             found += part
     return found
-
-
-def _same(one: list[Any], other: list[Any]) -> bool:
-    return len(one) == len(other) and all(map(is_, one, other))
 
 
 def _shares(value: Any, item: Any) -> bool:

@@ -20,46 +20,11 @@ from typing import Any, Final
 from grid.api.pickling.definitions import SCALARS, nested
 
 _FUNCTIONS: Final = (
-    *(
-        abs,
-        all,
-        any,
-        ascii,
-        bin,
-        callable,
-        chr,
-        divmod,
-        format,
-        hash,
-        hex,
-        id,
-        isinstance,
-        issubclass,
-        iter,
-        len,
-        max,
-        min,
-    ),
-    *(next, oct, ord, pow, print, repr, round, sorted, sum),
-    *(
-        bool,
-        bytes,
-        complex,
-        dict,
-        enumerate,
-        float,
-        frozenset,
-        int,
-        list,
-        range,
-        reversed,
-        set,
-        slice,
-        str,
-        tuple,
-        zip,
-    ),
-)
+    abs, all, any, ascii, bin, callable, chr, divmod, format, hash, hex, id, isinstance, issubclass,
+    iter, len, max, min, next, oct, ord, pow, print, repr, round, sorted, sum,
+    bool, bytes, complex, dict, enumerate, float, frozenset, int, list, range, reversed, set, slice,
+    str, tuple, zip,
+)  # fmt: skip
 _REACHING: Final = frozenset(
     opcode.opmap[name]
     for name in (

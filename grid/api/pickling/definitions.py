@@ -105,7 +105,7 @@ class _Captured:
             list(self.definitions) == list(other.definitions)
             and all(map(is_, self.definitions.values(), other.definitions.values()))
             and all(
-                _alike(mine[1], theirs[1])
+                same_objects(mine[1], theirs[1])
                 for mine, theirs in zip(self._classes, other._classes, strict=True)
             )
         )
@@ -122,7 +122,7 @@ class _Captured:
             name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
         }
         return _dump_values(data, {}) == {name: self._pickled[name] for name in data} and all(
-            _alike(_attributes_of(class_), before) for class_, before in self._classes
+            same_objects(_attributes_of(class_), before) for class_, before in self._classes
         )
 
 
@@ -175,7 +175,7 @@ def _attributes_of(class_: type) -> list[Any]:
     return [part for name, part in vars(class_).items() if name != "__slotnames__"]
 
 
-def _alike(one: list[Any], other: list[Any]) -> bool:
+def same_objects(one: list[Any], other: list[Any]) -> bool:
     return len(one) == len(other) and all(map(is_, one, other))
 
 

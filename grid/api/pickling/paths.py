@@ -138,14 +138,14 @@ def reduce_path(value: Any) -> tuple[Any, ...] | None:
 
 def relocatable(data: bytes) -> bytes:
     """Return a pickle whose texts name the job's folders as the process that loads it has them."""
-    if _sealed and any(map(data.__contains__, _sealed_bytes)):
-        return _placed(data)
-    return _placed(data) if _code_bytes and _code_bytes in data else data
+    return _rewrite_strings(data) if needs_rewriting(data) else data
 
 
-def is_bound(data: Any) -> bool:
+def needs_rewriting(data: Any) -> bool:
     """Return whether a part of a pickle, as bytes or a bytearray, needs `relocatable`."""
-    return any(text in data for text in (_code_bytes, *_sealed_bytes) if text)
+    if _code_bytes and _code_bytes in data:
+        return True
+    return any(map(data.__contains__, _sealed_bytes)) if _sealed_bytes else False
 
 
 def relocatable_text(data: bytes) -> Any:
@@ -153,7 +153,7 @@ def relocatable_text(data: bytes) -> Any:
     return data.decode("utf-8", "surrogateescape") if _code_bytes and _code_bytes in data else data
 
 
-def _placed(data: bytes) -> bytes:
+def _rewrite_strings(data: bytes) -> bytes:
     import pickletools  # it takes a millisecond, and few pickles name a folder
 
     operations = list(pickletools.genops(data))

@@ -20,7 +20,7 @@ from typing import Any
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
-from grid.api.pickling.paths import is_bound, reduce_path, relocatable
+from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
 from grid.ipc.wire import Buffer
@@ -164,7 +164,7 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
             parts: list[Buffer] = []
             sink: Any = types.SimpleNamespace(write=parts.append)
             _PlainPickler(sink, 5, buffer_callback=keep_in).dump(value)
-            if not any(_MAIN in part or is_bound(part) for part in parts):
+            if not any(_MAIN in part or needs_rewriting(part) for part in parts):
                 return Pickled(parts, buffers, tuple(refs))
         else:
             data = b"" if table.instances else pickle.dumps(value, 5, buffer_callback=keep_in)
