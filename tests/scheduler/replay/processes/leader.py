@@ -10,6 +10,7 @@ recorded order; what is not on record runs, and is listed in `reruns`.
 # ruff: noqa: ASYNC230, ASYNC240 - small files
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 from collections import Counter, deque
@@ -23,7 +24,7 @@ import trio
 
 from grid.ipc import segment_format, segment_hints, wire
 from grid.scheduler.delivery import Delivery
-from grid.worker.processes.pool import Child, JobProcesses
+from grid.worker.processes.pool import Child, ChildGone, JobProcesses
 
 
 def items_of(data: bytes) -> list[bytes]:
@@ -88,6 +89,15 @@ class Stage:
     def find(self, index: int) -> Settled:
         """What became of a task."""
         return next(settled for settled in self.settled if settled.lo <= index < settled.hi)
+
+
+def _post(child: Child, message: wire.ToChild, *bodies: bytes) -> None:
+    """Send a frame, or drop it if the child has exited, as a real leader does.
+
+    A script can exit before the leader has read its last frames, such as the `Cancel` of a map.
+    """
+    with contextlib.suppress(ChildGone):
+        child.post(message, *bodies)
 
 
 class Run:
@@ -199,16 +209,16 @@ class Run:
                 self._page(self._own[id(child), message.stage], message, body)
             case wire.Cancel(number, lo, hi):
                 self._own[id(child), number].wanted &= hi >= 0
-                child.post(wire.Cancelled(number, lo, hi))
+                _post(child, wire.Cancelled(number, lo, hi))
             case wire.Put(number, path):
                 data = body or Path(path).read_bytes()
                 name = hashlib.blake2b(data, digest_size=32).hexdigest()
                 self._blobs[name] = data
-                child.post(wire.Reply(number, text=name))
+                _post(child, wire.Reply(number, text=name))
             case wire.Fetch(number, ref, _):
                 known = Path(self.setup.spool) / ref
                 known.write_bytes(self._blobs[ref])
-                child.post(wire.Reply(number, path=str(known)))
+                _post(child, wire.Reply(number, path=str(known)))
             case wire.Same(number, ranges):
                 self.same[number] = ranges
                 if len(self.same) == self._asked:
@@ -295,8 +305,10 @@ class Run:
     def ask(self, old: bytes, new: bytes, stage: int, first: int, count: int) -> None:
         """Have the driver compare two segments."""
         self._asked += 1
-        self.stages[0].maker.post(
-            wire.Compare(self._asked, stage, first, count, len(old)), old + new
+        _post(
+            self.stages[0].maker,
+            wire.Compare(self._asked, stage, first, count, len(old)),
+            old + new,
         )
 
     # ---- results
@@ -332,10 +344,10 @@ class Run:
         for lo, hi, ready in stage.delivery.ready():
             if ready.failure is not None:
                 failure = msgspec.structs.replace(ready.failure, stage=stage.number, index=lo)
-                stage.maker.post(failure, ready.body)
+                _post(stage.maker, failure, ready.body)
             else:
-                stage.maker.post(
-                    wire.Result(stage.number, lo, hi, "", lo - ready.first), ready.body
+                _post(
+                    stage.maker, wire.Result(stage.number, lo, hi, "", lo - ready.first), ready.body
                 )
 
     # ---- workers
