@@ -22,6 +22,7 @@ from grid.api.session.current import current
 from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer
+from tests.program import until
 
 
 def square(x: int) -> int:
@@ -187,11 +188,12 @@ def test_map_throttle_holds_the_feeder(peer: FakePeer) -> None:
     results = grid.map(len, gated())
     peer.wait_for(lambda: peer.pages)
     peer.post(wire.Throttle(0, True))
-    deadline = time.monotonic() + PATIENCE_S
-    while not current().stages.all()[0].held:
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    (stage,) = current().stages.all()
+    until(lambda: stage.held, "the throttle has arrived")
     first.set()
+    until(lambda: stage.sent > 1 and stage.changed._waiters, "the feeder waits")
+    assert stage.sent < 2000
+    assert len(peer.pages) == 1
     peer.post(wire.Throttle(0, False))
     peer.release.set()
     assert list(results) == [5] + [1000] * 2000

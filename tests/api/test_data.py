@@ -8,12 +8,14 @@ import sys
 import types
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import grid
 from grid.api import files as files_module
 from grid.api import ref_cache, refs
+from grid.api.session.current import current
 from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer, driving
@@ -73,12 +75,22 @@ def test_put_cache_keeps_what_was_used_last(
     peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ref_cache, "CACHE_BYTES_MAX", 3000)
-    made = [grid.put(bytes([n]) * 1000) for n in range(5)]
-    for ref in made:
+    first, second, third = (grid.put(bytes([n]) * 1000) for n in range(3))
+    fetch = mock.Mock(wraps=current().requests.fetch)
+    monkeypatch.setattr(current().requests, "fetch", fetch)
+
+    def is_fetched(ref: grid.Ref[bytes]) -> bool:
+        fetch.reset_mock()
         ref.get()
-    for ref in reversed(made):
-        ref.get()
-    peer.wait_for(lambda: len(peer.of(wire.Fetch)) == 5 + 3)
+        return fetch.called
+
+    # The cache has room for two of the three blobs.
+    assert is_fetched(first)
+    assert is_fetched(second)
+    assert not is_fetched(first)
+    assert is_fetched(third)
+    assert not is_fetched(first), "the blob that was loaded first was used more recently"
+    assert is_fetched(second)
 
 
 def test_put_what_cannot_be_pickled(peer: FakePeer) -> None:

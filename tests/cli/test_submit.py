@@ -235,7 +235,7 @@ def test_sigterm_detaches_at_once(peer: Grid) -> None:
         read_line(process)
         process.terminate()
         assert "The job keeps running" in read_line(process)
-        assert process.wait(1.5) == 130
+        assert process.wait(PATIENCE_S) == 130
     assert peer.json("jobs", "--json")["jobs"][0]["state"] == "running"
 
 

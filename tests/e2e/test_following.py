@@ -241,6 +241,7 @@ def test_peer_that_only_submits(grid: Grid) -> None:
 @pytest.mark.long
 def test_job_ids_that_name_none_or_several(three: list[Peer]) -> None:
     peer = three[0]
+    # An id starts with one of 16 digits, so at the latest the 17th job shares its first digit.
     for _ in range(20):
         ids = [row["id"] for row in peer("jobs", "--json").json["jobs"]]
         shared = next((a[:1] for a in ids if sum(b[0] == a[0] for b in ids) > 1), "")

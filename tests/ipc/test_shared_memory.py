@@ -50,9 +50,9 @@ def test_block_is_written_anew_whatever_its_size_was(memory: SharedMemory) -> No
 def test_large_parts_writable_or_not_arrive_whole(memory: SharedMemory) -> None:
     data = os.urandom(STEP_BYTES + 12_345)
     for _ in range(2):
-        memory.released(
-            write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:]), True
-        )
+        path = write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:])
+        assert path, "nothing was written, so nothing was compared"
+        memory.released(path, True)
 
 
 def test_block_that_somebody_maps_is_not_written_anew(memory: SharedMemory) -> None:

@@ -40,22 +40,27 @@ async def ended(tasks: Tasks) -> list[wire.Message]:
     return frames
 
 
-async def test_task_exits_the_process(tasks: Tasks) -> None:
+async def test_task_exits_the_process(tasks: Tasks, tmp_path: Path) -> None:
     """The results before it arrived; the cell names the culprit."""
+    gate, items = str(tmp_path / "gate"), [0, 1, 2, 3]
 
     def task(x: int) -> int:
         import os
         import time
 
         if x == 2:
-            time.sleep(0.3)
+            while not os.path.exists(gate):
+                time.sleep(0.01)
             print("last words")
             os._exit(7)
         return x
 
     await tasks.define(task)
-    await tasks.start([0, 1, 2, 3], stage=5)
-    frames = await ended(tasks)
+    await tasks.reach(2, await tasks.start(items, stage=5), items, stage=5)
+    if 1 not in tasks.results:
+        await tasks.until(lambda *_: 1 in tasks.results)
+    await trio.Path(gate).touch()
+    frames = tasks.frames + await ended(tasks)
     done = [message for message in frames if isinstance(message, wire.Done)]
     assert (done[0].lo, done[-1].hi) == (0, 2)
     assert not done[-1].final

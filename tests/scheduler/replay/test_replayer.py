@@ -28,7 +28,7 @@ from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, Recorded, Replayer
+from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, QUIET_SWEEPS_MAX, Recorded, Replayer
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.storage import payload as payloads
 from tests.doubles.fakes import FUNCTION, result_bytes, segment_bytes
@@ -247,11 +247,9 @@ async def test_recorded_order_that_the_driver_does_not_follow_is_given_up(
     second.open(ordered=False)
     second.page(2)  # and waits for these before it goes on
     await trio.sleep(GRACE_S * 1.5)
-    for _ in range(4):
+    for _ in range(1 + QUIET_SWEEPS_MAX):  # the first sweep has nothing to compare with
         assert second.driver.results() == []
         second.scheduler.sweep(trio.current_time())
-        if second.driver.results():
-            break
     assert second.driver.results() == [(0, 2)]
 
 
