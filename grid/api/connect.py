@@ -47,7 +47,7 @@ class Connection:
                     self._session.finish()
             finally:
                 current.leave(self._session)
-                outside_writes.current.bring_home()
+                outside_writes.current.deliver_leftovers()
 
     def __enter__(self) -> Connection:
         return self
@@ -112,8 +112,8 @@ def connect(
         session = current.attach(channel, setup)
         session.callers = Callers()
         task_output.shown_live = True
-        folder.begin_at_home(setup.workdir, setup.picture)
-        modules.MODULES.told = _send_whole
+        folder.begin_in_user_folder(setup.workdir, setup.picture)
+        modules.MODULES.on_import = _send_whole
         _connection = Connection(session, home, network)
         for note in notes:
             print(f"grid: {note}", file=sys.stderr)

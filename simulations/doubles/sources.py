@@ -116,7 +116,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         (random, "_urandom", randbytes),
         (os, "fsync", _fsync),
         (output_files, "left_in", _left_in),  # files are real, and so is the time that they have
-        (changes, "set_time", lambda *_: 0),
+        (changes, "explicit_mtime_ns", lambda *_: 0),
         (trio.to_thread, "run_sync", _inline),
         (trio_path, "run_sync", _inline),
         (trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.errors import GridError
 from grid.api.folders import sqlite_wal
 
-WHOLE, PART, EDIT, FOLDER, LINK, GONE, AWAY = range(7)
+WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 """A file written anew, added to at its end, or changed in place; a folder made; a symbolic link;
 something removed; a file that is fetched when a task can't do without it.
 """
@@ -41,7 +41,7 @@ OUTSIDE: Final = -2
 """A folder outside the job's to which the task wrote, and the name of its peer: see
 `outside.py`.
 """
-LEFT: Final = -3
+LEFTOVER: Final = -3
 """The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the
 task has removed it.
 """
@@ -54,7 +54,11 @@ INPUT_BYTES_COPIED: Final = 64 << 20
 STEP_NS: Final = 1_000
 """Between files made one after the other. The kernel's clock is coarser than that."""
 CACHE_FOLDER: Final = "__pycache__"
-_FLAGS: Final = {WHOLE: os.O_WRONLY | os.O_TRUNC, PART: os.O_WRONLY | os.O_APPEND, EDIT: os.O_RDWR}
+_FLAGS: Final = {
+    WHOLE: os.O_WRONLY | os.O_TRUNC,
+    APPENDED: os.O_WRONLY | os.O_APPEND,
+    EDIT: os.O_RDWR,
+}
 
 Key: TypeAlias = tuple[int, int]
 """Orders tasks as their calls are ordered: number of the call, index in it."""
@@ -74,7 +78,7 @@ class State(NamedTuple):
         return stat.S_ISDIR(self.mode)
 
     @property
-    def is_shut(self) -> bool:
+    def denies_owner(self) -> bool:
         """Whether this is a folder's whose owner may not list, enter or change it."""
         return self.is_folder and self.mode & stat.S_IRWXU != stat.S_IRWXU
 
@@ -125,7 +129,7 @@ def state_of(path: str) -> State | None:
     return None
 
 
-def set_time(path: str, since_ns: int) -> int:
+def explicit_mtime_ns(path: str, since_ns: int) -> int:
     """When a file was changed last, if that was set, as `shutil.copy2` does; 0: it was written, and
     that is when.
 
@@ -224,12 +228,12 @@ def digest(path: str) -> bytes:
 # ---- copying -------------------------------------------------------------------------------------
 
 
-def copy_all(picture: str, root: str) -> None:
+def copy_all(base_snapshot: str, root: str) -> None:
     """Copy a job's folders, and small input files that they link to. Raises OSError."""
     # with all its compressors: where tasks work in the user's own folder nothing is copied
     import shutil
 
-    shutil.copytree(picture, root, symlinks=True, dirs_exist_ok=True)
+    shutil.copytree(base_snapshot, root, symlinks=True, dirs_exist_ok=True)
     room = INPUT_BYTES_COPIED
     for name, state in sorted(scan(root).items()):
         path = os.path.join(root, name)
@@ -238,7 +242,7 @@ def copy_all(picture: str, root: str) -> None:
             room -= os.stat(path).st_size
             if room < 0:
                 break
-            copy(os.path.join(picture, name), path, linked=False)
+            copy(os.path.join(base_snapshot, name), path, linked=False)
 
 
 def copy(source: str, path: str, linked: bool) -> None:
@@ -290,7 +294,7 @@ def is_behind_link(root: str, name: str) -> bool:
 def make(root: str, change: Change) -> None:
     """Change this folder alike. Raises GridError, OSError."""
     path = path_of(root, change.name)
-    if change.kind == GONE:
+    if change.kind == REMOVED:
         if not sqlite_wal.empty(path):
             remove(path)
         return
@@ -303,7 +307,7 @@ def make(root: str, change: Change) -> None:
         # A chmod has the folder scanned again.
         if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
             os.chmod(path, stat.S_IMODE(change.mode))
-    elif change.kind in (LINK, AWAY):
+    elif change.kind in (LINK, DEFERRED):
         remove(path)
         os.symlink(change.data if change.kind == LINK else f"/not here yet/{change.data[0]}", path)
     else:
@@ -353,7 +357,7 @@ class Arrivals:
     def __init__(self, root: str, below: str = "") -> None:
         """`below`: this folder's name in the tasks' folder, if that is one above it."""
         self._root = root
-        self._told = False
+        self._warned = False
         self.made: dict[str, State | None] = {}
         """What arrived, as it was then."""
         self.lock = threading.Lock()
@@ -404,10 +408,10 @@ class Arrivals:
         if change.kind == WHOLE and any(
             of[0] == key[0] and of != key and kind == WHOLE for of, kind, _ in pieces
         ):
-            self._tell(change.name)
+            self._warn_overwritten(change.name)
         if change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later):
             self._check(change)
-        if any(kind != PART for _, kind, _ in later):
+        if any(kind != APPENDED for _, kind, _ in later):
             return  # a later call wrote it anew
         length = memoryview(change.data).nbytes if change.kind <= EDIT else 0
         tail = sum(piece[2] for piece in later)
@@ -420,27 +424,27 @@ class Arrivals:
                 file.seek(-len(after), os.SEEK_END)
                 file.truncate()
             make(self._root, change)
-            make(self._root, Change(change.name, PART, change.mode, after))
+            make(self._root, Change(change.name, APPENDED, change.mode, after))
         else:
             make(self._root, change)
-        if change.kind != PART:
+        if change.kind != APPENDED:
             del pieces[:at]
             at = 0
-        elif at and pieces[at - 1][1] == PART and pieces[at - 1][0] == (key[0], key[1] - 1):
+        elif at and pieces[at - 1][1] == APPENDED and pieces[at - 1][0] == (key[0], key[1] - 1):
             # nothing can come between the two
-            pieces[at - 1] = key, PART, pieces[at - 1][2] + length
+            pieces[at - 1] = key, APPENDED, pieces[at - 1][2] + length
             return
         pieces.insert(at, (key, change.kind, length))
 
-    def _tell(self, name: str) -> None:
+    def _warn_overwritten(self, name: str) -> None:
         """Two tasks of one call wrote the same file, and neither saw the other's."""
-        if not self._told:
+        if not self._warned:
             name = os.path.relpath(os.path.join(self._root, name))
             print(
                 f"grid: several tasks wrote {name!r}, none saw another's; the last one's stays",
                 file=sys.stderr,
             )
-        self._told = True
+        self._warned = True
 
     def _check(self, change: Change) -> None:
         """Raises GridError if the file isn't what the task found: another one has changed it.
@@ -453,7 +457,7 @@ class Arrivals:
         if now == change.before:
             return
         if not change.before and now == hashlib.blake2b(change.data).digest()[:32]:
-            self._tell(change.name)
+            self._warn_overwritten(change.name)
         else:
             name = os.path.relpath(os.path.join(self._root, change.name))
             raise GridError(

@@ -23,9 +23,19 @@ from typing import Any, Final
 from grid.api import patches
 from grid.api.channel import requests
 from grid.api.folders import changes, opens, outside_writes, sqlite_wal, watcher
-from grid.api.folders.changes import AWAY, EDIT, FOLDER, GONE, LINK, PART, WHOLE, Change, State
-from grid.api.folders.layers import Layers, Sent
-from grid.api.folders.local_copy import LocalCopy, no_folder_now, open_inodes, removals
+from grid.api.folders.changes import (
+    APPENDED,
+    DEFERRED,
+    EDIT,
+    FOLDER,
+    LINK,
+    REMOVED,
+    WHOLE,
+    Change,
+    State,
+)
+from grid.api.folders.layers import LayerBuilder, Layers
+from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replaces_folder
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
@@ -42,21 +52,21 @@ _DATABASES: Final = (
 class Folder:
     """This process's own copy of the job's folders, as tasks find, change and leave it."""
 
-    def __init__(self, root: str, picture: str, worker: bool) -> None:
+    def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
         """Make the copy of `picture`, below `root`. Raises OSError."""
-        self.copy = LocalCopy(root, picture, worker)
-        self.sent = Sent(self.copy)
+        self.copy = LocalCopy(root, base_snapshot, worker)
+        self.sent = LayerBuilder(self.copy)
         self._base = dict(self.copy.first)
         """As a task finds it."""
         self._layers: Layers = ()
         """What makes the picture that."""
-        self._laid: dict[str, list[Change]] = {}
+        self._layered: dict[str, list[Change]] = {}
         """Their changes, by name. Each describes the whole file, so only the last one counts."""
         self._layer_names: list[list[str]] = []
         """The names of each layer's changes, by which the layer can be taken off again."""
-        self._kept: set[str] = set()
+        self._left_open: set[str] = set()
         """The files that tasks have left open, and their folders."""
-        self._away: dict[str, tuple[str, int]] = {}
+        self._deferred: dict[str, tuple[str, int]] = {}
         """Blobs of the files that are not laid out yet."""
         self._digests: dict[str, bytes] = {}
         """What files that stay open held when a task ended."""
@@ -82,7 +92,7 @@ class Folder:
 
     def take(self) -> list[Change]:
         """Take out what was changed: the folder is then as it was before."""
-        self.copy.look()
+        self.copy.poll()
         events, self.copy.since_task = self.copy.since_task, {}
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
@@ -90,12 +100,12 @@ class Folder:
             return []
         # a folder gets a mode that shuts its owner out only after its files
         closing: dict[str, Change] = {}
-        while shut := {
+        while denied := {
             name: state
             for name, state in changed.items()
-            if state and state.is_shut and name not in closing
+            if state and state.denies_owner and name not in closing
         }:
-            for name, folder in shut.items():
+            for name, folder in denied.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
                 closing[name] = Change(name, FOLDER, folder.mode)
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
@@ -118,7 +128,7 @@ class Folder:
                 stored and old is None and stored.get(os.path.realpath(path)) == state
             ):
                 continue
-            if old is not None and no_folder_now(old, state):
+            if old is not None and replaces_folder(old, state):
                 old = None
             if state.is_folder:
                 if old is None or old.mode != state.mode:
@@ -128,13 +138,13 @@ class Folder:
                     Change(name, LINK, state.mode, changes.target_of(path, self.copy.root))
                 )
             elif state.inode in held:
-                found.append(self._of_held(name, state, old))
+                found.append(self._open_file_change(name, state, old))
                 kept[name] = state
             else:
-                kind, start = _how(path, state, old, name in read)
+                kind, start = _classify(path, state, old, name in read)
                 if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
                     kind, start = EDIT, 0
-                time_ns = changes.set_time(path, self.copy.since_ns)
+                time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
                 found.append(
                     Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
                 )
@@ -148,24 +158,24 @@ class Folder:
             while name := os.path.dirname(name):
                 kept[name] = changed.get(name) or self._base[name]
         self._base.update(kept)
-        self._kept.update(kept)
+        self._left_open.update(kept)
         self._restore(name for name in changed if name not in kept)
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
         self._settle()
         return [*gone, *found, *reversed(closing.values())]
 
-    def _of_held(self, name: str, state: State, old: State | None) -> Change:
+    def _open_file_change(self, name: str, state: State, old: State | None) -> Change:
         """Return what a task has done to a file that is still open. The file stays as it is."""
         path = self.copy.path(name)
         data = changes.read(path)
         if not _is_database(data) and (old is None or old.size <= state.size):
             return Change(
-                name, PART, state.mode, data if old is None else changes.read(path, old.size)
+                name, APPENDED, state.mode, data if old is None else changes.read(path, old.size)
             )
         before = self._digests.get(name, b"")
         if old is not None and not before:
-            before = changes.digest(os.path.join(self.copy.picture, name))
+            before = changes.digest(os.path.join(self.copy.base_snapshot, name))
         self._digests[name] = changes.digest(path)
         return Change(name, EDIT, state.mode, data, before)
 
@@ -182,7 +192,7 @@ class Folder:
             and data.nbytes > before.nbytes
             and data[: before.nbytes] == before
         ):
-            return change._replace(kind=PART, data=pickle.PickleBuffer(data[before.nbytes :]))
+            return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
         if not sure and not _is_database(data):
             return change._replace(kind=WHOLE)
         return change._replace(before=changes.digest(path))
@@ -197,14 +207,14 @@ class Folder:
                 changes.remove(self.copy.path(name))
         for name in names:
             if name in self._base:
-                self._lay(name)
+                self._recreate(name)
 
-    def _lay(self, name: str) -> None:
-        path, source = self.copy.path(name), os.path.join(self.copy.picture, name)
-        if laid := self._laid.get(name):
-            if laid[-1].kind != FOLDER:
+    def _recreate(self, name: str) -> None:
+        path, source = self.copy.path(name), os.path.join(self.copy.base_snapshot, name)
+        if history := self._layered.get(name):
+            if history[-1].kind != FOLDER:
                 changes.remove(path)
-            changes.make(self.copy.root, laid[-1])
+            changes.make(self.copy.root, history[-1])
         elif os.path.isdir(source):
             if os.path.islink(path) or not os.path.isdir(path):
                 changes.remove(path)
@@ -235,7 +245,7 @@ class Folder:
         """
         if layers == self._layers:
             return
-        self.copy.look()
+        self.copy.poll()
         # Imports may have written these.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
@@ -245,65 +255,65 @@ class Folder:
             and layers[common][:2] == self._layers[common][:2]
         ):
             common += 1
-        self._take_off(common)
+        self._undo_layers(common)
         for layer in layers[common:]:
-            self._put_on(Ref[list[Change]](*layer[:2]).get())
+            self._apply_layer(Ref[list[Change]](*layer[:2]).get())
             self._layers = *self._layers, layer
         self._layers = layers
-        for name in self._kept:  # A layer may have removed the folder around one.
+        for name in self._left_open:  # A layer may have removed the folder around one.
             self._adopt(name)
-        self._kept = {name for name in self._kept if name in self._base}
+        self._left_open = {name for name in self._left_open if name in self._base}
         self._settle()
 
-    def _take_off(self, staying: int) -> None:
+    def _undo_layers(self, staying: int) -> None:
         """Undo all but the first `staying` layers, and any layer that was put on only in part."""
         names = [name for layer in self._layer_names[staying:] for name in layer]
         self._layers, self._layer_names = self._layers[:staying], self._layer_names[:staying]
         for name in names:
-            self._laid[name].pop()
+            self._layered[name].pop()
         names = list(dict.fromkeys(names))
         for name in names:
-            if laid := self._laid[name]:
-                kind = laid[-1].kind
+            if history := self._layered[name]:
+                kind = history[-1].kind
             else:
-                del self._laid[name]
+                del self._layered[name]
                 first = self.copy.first.get(name)
-                kind = GONE if first is None else FOLDER if first.is_folder else WHOLE
+                kind = REMOVED if first is None else FOLDER if first.is_folder else WHOLE
             # `_restore` removes all but folders, and then lays out those names that are in `_base`.
             self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
-            if kind == GONE:
+            if kind == REMOVED:
                 del self._base[name]
         self._restore(names)
         for name in names:
-            self._note_laid(name)
+            self._index_special_file(name)
 
-    def _put_on(self, layer: list[Change]) -> None:
+    def _apply_layer(self, layer: list[Change]) -> None:
         self._layer_names.append([change.name for change in layer])
         for change in layer:
-            self._laid.setdefault(change.name, []).append(change)
+            self._layered.setdefault(change.name, []).append(change)
         for change in layer:
             changes.make(self.copy.root, change)
         for change in layer:
             # A link may have taken its folder's place.
-            if self._laid[change.name][-1].kind == GONE:
+            if self._layered[change.name][-1].kind == REMOVED:
                 self._base.pop(change.name, None)
             else:
                 self._adopt(change.name)
-            self._note_laid(change.name)
+            self._index_special_file(change.name)
 
-    def _note_laid(self, name: str) -> None:
+    def _index_special_file(self, name: str) -> None:
         """Bring the tables of special files up to date with the last change of this name."""
-        change = self._laid[name][-1] if name in self._laid else Change(name, GONE)
+        change = self._layered[name][-1] if name in self._layered else Change(name, REMOVED)
         path = self.copy.path(name)
-        self._away.pop(name, None)
+        self._deferred.pop(name, None)
         self._logs.pop(path, None)
-        if change.kind == GONE:
+        if change.kind == REMOVED:
             self._digests.pop(name, None)
-        elif change.kind == AWAY:
-            self._away[name] = change.data
+        elif change.kind == DEFERRED:
+            self._deferred[name] = change.data
         elif change.kind == WHOLE and _is_database(change.data):
             self._digests[name] = changes.digest(path)
-        if change.kind != GONE and name.endswith(sqlite_wal.LOG) and name in self._base:
+        if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._base:
             self._logs[path] = None
 
     def _settle(self) -> None:
@@ -316,15 +326,15 @@ class Folder:
 
     def fetching(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Wrap `call`: if it fails because a file is away, fetch that and call again."""
-        return self._calling_again(call) if self._away else call
+        return self._retrying(call) if self._deferred else call
 
-    def _calling_again(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    def _retrying(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def again(item: Any) -> Any:
             while True:
                 try:
                     return call(item)
                 except Exception as error:
-                    names = self._wanted(getattr(error, "filename", None))
+                    names = self._deferred_names(getattr(error, "filename", None))
                     if not names:
                         raise
                 self.take()  # all of it is this call's: the folder is looked at after each task
@@ -333,27 +343,27 @@ class Folder:
         return again
 
     @property
-    def lacks_files(self) -> bool:
+    def has_deferred_files(self) -> bool:
         """Whether something is away."""
-        return bool(self._away)
+        return bool(self._deferred)
 
-    def _wanted(self, path: Any) -> list[str]:
+    def _deferred_names(self, path: Any) -> list[str]:
         """Return the missing file if it is away, or all such files if `path` is unknown."""
         if not isinstance(path, str | bytes):
-            return list(self._away)
+            return list(self._deferred)
         name = os.path.relpath(os.fsdecode(path) or ".", self.copy.root)
-        return [name] if name in self._away else []
+        return [name] if name in self._deferred else []
 
     def _fetch(self, names: Iterable[str]) -> None:
         for name in names:
-            blob, size = self._away.pop(name)
+            blob, size = self._deferred.pop(name)
             data = changes.read(requests.current().fetch(blob, size))
-            self._laid[name][-1] = Change(name, WHOLE, self._laid[name][-1].mode, data)
+            self._layered[name][-1] = Change(name, WHOLE, self._layered[name][-1].mode, data)
         self._restore(names)
         self._settle()
 
 
-def _how(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
+def _classify(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
     """Return how a file was changed and from where on it is new. `read`: it was read first."""
     first, together = opens.opened.get(path, (0, 0))
     if (
@@ -368,7 +378,7 @@ def _how(path: str, state: State, old: State | None, read: bool) -> tuple[int, i
         if first & os.O_APPEND and (
             old is None or (old.size <= state.size and not first & os.O_RDWR)
         ):
-            return PART, 0 if old is None else old.size
+            return APPENDED, 0 if old is None else old.size
         return (WHOLE if first & os.O_EXCL else EDIT), 0
     if old is not None and (read or old.inode == state.inode):
         return EDIT, 0
@@ -391,20 +401,20 @@ def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:
 
 current: Folder | None = None
 """None: it works in the user's own folder."""
-_at_home: changes.Arrivals | None = None
+_user_folder: changes.Arrivals | None = None
 calls = itertools.count()
 """Numbers this process's calls, so that what their tasks leave can be ordered as they are."""
 
 
-def begin(root: str, picture: str, worker: bool) -> None:
+def begin(root: str, base_snapshot: str, worker: bool) -> None:
     """Give this process its own copy of the job's folders. Raises OSError."""
     global current
-    current = Folder(root, picture, worker)
+    current = Folder(root, base_snapshot, worker)
     if not worker:
         patches.observe("os.truncate", after=_after_truncate)
 
 
-def tell_removed(beside: str) -> None:
+def report_removed(beside: str) -> None:
     """At the script's end, tell which files it has removed only from the job's copy."""
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
@@ -424,10 +434,10 @@ def _after_truncate(call: patches.Call) -> None:
         os.close(os.open(path, os.O_WRONLY))
 
 
-def begin_at_home(root: str, name: str) -> None:
+def begin_in_user_folder(root: str, name: str) -> None:
     """Work in the user's own folder, which has this name in the job's folders."""
-    global _at_home
-    _at_home = changes.Arrivals(root, name)
+    global _user_folder
+    _user_folder = changes.Arrivals(root, name)
 
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
@@ -436,8 +446,8 @@ def arrive(found: Sequence[Change], key: changes.Key) -> None:
     if current is not None and found:
         current.copy.arrivals.make(found, key)
         current.copy.arrived(len(found))
-    elif _at_home is not None and found:
-        _at_home.make(found, key, keep_links=True)
+    elif _user_folder is not None and found:
+        _user_folder.make(found, key, keep_links=True)
 
 
 class _Aspect:

@@ -25,11 +25,11 @@ from typing import Final, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import changes
-from grid.api.folders.changes import AWAY, FOLDER, LINK, WHOLE, Change, State
+from grid.api.folders.changes import DEFERRED, FOLDER, LINK, WHOLE, Change, State
 from grid.api.folders.local_copy import LocalCopy, open_inodes, removals
 from grid.api.pickling import serialize
 
-LAID_OUT_BYTES_MAX: Final = 64 << 20
+EAGER_BYTES_MAX: Final = 64 << 20
 """Of the files that a caller has made, workers fetch more than this only once a task needs it."""
 LAYERS_MAX: Final = 32
 """Then the newest layers are merged, because a new worker has to fetch them one by one."""
@@ -51,12 +51,12 @@ class _Record:
 
     before: dict[str, State | None] = field(default_factory=dict)
     """The state of each of its names in the layers below. None means that it did not exist."""
-    laid_out_bytes: int = 0
-    away: list[str] = field(default_factory=list)
+    eager_bytes: int = 0
+    deferred: list[str] = field(default_factory=list)
     """The blobs of the files that the layer only names."""
 
 
-class Sent:
+class LayerBuilder:
     """What has travelled of a process's own copy of the job's folders."""
 
     def __init__(self, copy: LocalCopy) -> None:
@@ -96,7 +96,7 @@ class Sent:
         """Return the hex names of the blobs that the next call's tasks may need."""
         return [
             *(layer[0] for layer in self._layers),
-            *(blob for record in self._records for blob in record.away),
+            *(blob for record in self._records for blob in record.deferred),
         ]
 
     def capture(self) -> Layers:
@@ -110,7 +110,7 @@ class Sent:
         if self._unsent:
             stored = _store(
                 [
-                    self._put_away(change) if change.kind == AWAY else change
+                    self._store_deferred(change) if change.kind == DEFERRED else change
                     for change in self._unsent
                 ]
             )
@@ -122,7 +122,7 @@ class Sent:
 
     def _take_layer(self) -> list[Change]:
         """What has changed since the last call."""
-        self._copy.look()
+        self._copy.poll()
         held = open_inodes(self._copy.root)
         shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
         self._shared = tuple(shared.values())
@@ -163,12 +163,12 @@ class Sent:
         layer = removals(changed, before)
         there = [(name, state) for name, state in changed.items() if state is not None]
         layer += [
-            self._as_it_is(name, state)
+            self._describe(name, state)
             for name, state in sorted(there, key=lambda each: each[1].changed_ns)
         ]
         by_name = {change.name: change for change in layer}
         for name in own:
-            new = _name(by_name[name]) if name in by_name else 0
+            new = _fingerprint(by_name[name]) if name in by_name else 0
             self._written ^= self._own.get(name, 0) ^ new
             self._own[name] = new
         return layer
@@ -188,29 +188,33 @@ class Sent:
         self._layers = self._layers[: -len(dropped)]
         for record in reversed(dropped):
             earlier |= record.before
-            self._bytes -= record.laid_out_bytes
+            self._bytes -= record.eager_bytes
         return earlier
 
-    def _as_it_is(self, name: str, state: State) -> Change:
+    def _describe(self, name: str, state: State) -> Change:
         path = self._copy.path(name)
         if state.is_folder:
             # or a worker couldn't put its files there
             return Change(name, FOLDER, state.mode | stat.S_IRWXU)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
-        if self._bytes + state.size > LAID_OUT_BYTES_MAX:
-            return Change(name, AWAY, state.mode, changes.read(path))
+        if self._bytes + state.size > EAGER_BYTES_MAX:
+            return Change(name, DEFERRED, state.mode, changes.read(path))
         self._bytes += state.size
-        self._next.laid_out_bytes += state.size
+        self._next.eager_bytes += state.size
         data = bytes(memoryview(changes.read(path)))  # what is mapped may yet be written anew
         return Change(
-            name, WHOLE, state.mode, data, time_ns=changes.set_time(path, self._copy.since_ns)
+            name,
+            WHOLE,
+            state.mode,
+            data,
+            time_ns=changes.explicit_mtime_ns(path, self._copy.since_ns),
         )
 
-    def _put_away(self, change: Change) -> Change:
+    def _store_deferred(self, change: Change) -> Change:
         size = memoryview(change.data).nbytes
         blob = requests.current().put([change.data], size)
-        self._next.away.append(blob)
+        self._next.deferred.append(blob)
         return change._replace(data=(blob, size))
 
     def changed(self, layers: Layers) -> bool:
@@ -238,7 +242,7 @@ def _store(layer: Sequence[Change]) -> tuple[str, int]:
     return requests.current().put(parts, size), size
 
 
-def _name(change: Change) -> int:
+def _fingerprint(change: Change) -> int:
     """A number for a file as it is now."""
     data = change.data
     digest = hashlib.blake2b(

@@ -89,7 +89,7 @@ class Leftovers:
         self._removals: dict[str, tuple[int, int]] = {}
         self._own: dict[str, tuple[int, bool]] = {}  # of this sandbox's files: `call` and `held`
         self._count = 0
-        self._told = False
+        self._warned = False
         # results are read by several threads, and finalizers remove files
         self._lock = threading.RLock()
         self._store = ""
@@ -142,7 +142,7 @@ class Leftovers:
         file's content.
         """
         # calls are numbered anew
-        return [(replace(copy, call=0), store(copy.path)) for copy in self._left()]
+        return [(replace(copy, call=0), store(copy.path)) for copy in self._remaining()]
 
     def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
         """Go on from what another run has saved. write: undoes `store`, at a new path."""
@@ -160,10 +160,10 @@ class Leftovers:
                 (call, changes.now_ns()), self._removals.pop(name, (call, 0))
             )
             if len(self._removals) > REMOVALS_MAX:
-                self._left()
+                self._remaining()
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
 
-    def _left(self, below: str = "") -> list[_Copy]:
+    def _remaining(self, below: str = "") -> list[_Copy]:
         """Apply tasks' removals to the files at or below a name, and return the rest of them."""
         with self._lock:
             start = below and f"{below}/"
@@ -208,17 +208,17 @@ class Leftovers:
 
     def remove(self, name: str) -> None:
         """The script has removed this file or folder."""
-        for copy in self._left(name):
+        for copy in self._remaining(name):
             copy.removed = True
-            if not self._told:  # it may have read its own machine's part, and taken that for all
-                self._told = True
-                _say(
+            if not self._warned:  # it may have read its own machine's part, and taken that for all
+                self._warned = True
+                _warn(
                     f"the script removed {listed([name])}, and couldn't see what other machines had written there"
                 )
 
     def names(self, below: str = "") -> list[str]:
         """Return the names of the files that weren't removed: all, or those at or below a name."""
-        return [copy.version.name for copy in self._left(below)]
+        return [copy.version.name for copy in self._remaining(below)]
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
         """Put all into the working folder, with these files (name → path), and say so. Raises
@@ -228,7 +228,7 @@ class Leftovers:
             _close(own.values())
             held = {f"/{name}" for name in open_inodes("/").values()}  # by C libraries
             if names := [name for name, path in own.items() if path in held]:
-                _say(f"the script didn't close {listed(names)}: what comes home may be incomplete")
+                _warn(f"the script didn't close {listed(names)}: what comes home may be incomplete")
             self._deliver(own, workdir)
         except OSError as error:
             raise GridError(
@@ -241,7 +241,7 @@ class Leftovers:
         found = {name: [path] for name, path in own.items() if os.access(path, os.F_OK)}
         several, cut, lost = set[str](), set[str](), set[str]()
         for copy in sorted(
-            self._left(),
+            self._remaining(),
             key=lambda copy: (-copy.version.size, -sum(end - start for start, end in copy.arrived)),
         ):
             name = copy.version.name
@@ -267,17 +267,17 @@ class Leftovers:
             if room_bytes < 0:
                 lost.add(name)
                 del found[name]
-        _lay_out(found, workdir)
+        _copy_out(found, workdir)
         if found:
-            _say(
+            _warn(
                 f"a sandbox has its own /tmp and ~, empty at first; what the job left there is in {FOLDER}/: {listed(found)}"
             )
         if several:
-            _say(
+            _warn(
                 f"several machines each wrote their own {listed(several)}; those that differ are kept as NAME.~1~ and so on"
             )
         if cut:
-            _say(
+            _warn(
                 f"{listed(cut)} may come home in pieces, as tasks that appended to it ran again or the script resumed"
             )
         if lost:
@@ -287,7 +287,7 @@ class Leftovers:
             )
 
 
-def _lay_out(found: dict[str, list[str]], workdir: str) -> None:
+def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
     """Copy each name's files. One machine's file may have the name of another one's folder."""
     shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
     taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
@@ -309,7 +309,7 @@ def listed(names: Iterable[str]) -> str:
     )
 
 
-def _say(text: str) -> None:
+def _warn(text: str) -> None:
     print(f"grid: {text}", file=sys.stderr)
 
 

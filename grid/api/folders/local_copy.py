@@ -19,18 +19,18 @@ from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
 """As `Watch.take` returns them."""
-ARRIVED_BETWEEN_LOOKS: Final = 1_000
+ARRIVALS_PER_POLL: Final = 1_000
 """An arriving file causes up to four events, and Linux drops those beyond 16,384 unread ones."""
 
 
 class LocalCopy:
     """The copy below `root`."""
 
-    def __init__(self, root: str, picture: str, worker: bool) -> None:
+    def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
         """Make the copy of `picture`. Raises OSError."""
-        changes.copy_all(picture, root)
+        changes.copy_all(base_snapshot, root)
         self.root = root
-        self.picture = picture
+        self.base_snapshot = base_snapshot
         self.first = changes.scan(root)
         """As the picture is."""
         self.since_task: Events = {}
@@ -52,7 +52,7 @@ class LocalCopy:
         """What is changed from now on is changed later."""
         self.arrivals = changes.Arrivals(self.root)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Take in what the kernel tells."""
         events = self.watch.take()
         _add(self.since_call, events)
@@ -62,10 +62,10 @@ class LocalCopy:
     def arrived(self, count: int) -> None:
         """Keep the kernel's queue of events from overflowing while tasks' files arrive."""
         self._arrived += count
-        if self._arrived >= ARRIVED_BETWEEN_LOOKS and not self._worker:
+        if self._arrived >= ARRIVALS_PER_POLL and not self._worker:
             self._arrived = 0
             with self.arrivals.lock:
-                self.look()
+                self.poll()
 
     def path(self, name: str) -> str:
         """Return the path of what has this name below `root`."""
@@ -131,13 +131,13 @@ def _lies_in(name: str, folders: set[str]) -> bool:
 def removals(changed: dict[str, State | None], before: dict[str, State]) -> list[Change]:
     """Return what was removed, content before its folder. A folder may have made way for a file."""
     return [
-        Change(name, changes.GONE)
+        Change(name, changes.REMOVED)
         for name, state in reversed(changed.items())
-        if name in before and (state is None or no_folder_now(before[name], state))
+        if name in before and (state is None or replaces_folder(before[name], state))
     ]
 
 
-def no_folder_now(old: State, state: State) -> bool:
+def replaces_folder(old: State, state: State) -> bool:
     return old.is_folder and not state.is_folder
 
 

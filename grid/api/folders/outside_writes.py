@@ -16,7 +16,7 @@ import threading
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from grid.api.folders.changes import LEFT, OUTSIDE, Change
+from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
 from grid.ipc import wire
 
 # imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
@@ -49,7 +49,7 @@ class Outside:
         """This process is a job's. private: in a sandbox. journal: in a worker there."""
         self._setup, self._private, self._journal = setup, private, journal
 
-    def tell(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         """Have the script print this warning, once."""
         self._add(Change(text, OUTSIDE, data=""))
 
@@ -96,7 +96,7 @@ class Outside:
         """
         for folder in self._private.claim(path) if self._private is not None else ():
             if self._journal is not None:
-                self._journal.look_again(folder)
+                self._journal.rescan(folder)
 
     def removed(self, path: str) -> None:
         """This process has removed what was at or below this absolute path."""
@@ -143,13 +143,13 @@ class Outside:
         """Return the names of the files that would come home now."""
         return [*self.own(), *(self._leftovers.names() if self._leftovers else ())]
 
-    def bring_home(self) -> None:
+    def deliver_leftovers(self) -> None:
         """The script ends: put what is left in sandboxes into its working folder. Raises
         GridError.
         """
         own = self.own()
         if own or self._leftovers is not None:
-            leftovers, self._leftovers = self.gathered(), None
+            leftovers, self._leftovers = self.leftovers(), None
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
     def own(self) -> dict[str, str]:
@@ -183,13 +183,13 @@ class Outside:
             else f"/{name}"
         )
 
-    def gathered(self, has_file: bool = False) -> Leftovers:
+    def leftovers(self, has_file: bool = False) -> Leftovers:
         """Return what other sandboxes hold. has_file: news of a file is about to be added."""
         from grid.api.folders.leftovers import FOLDER, Leftovers
 
         with self._lock:
             if self._setup is None and has_file:  # a notebook may go on for days
-                self.tell(
+                self.warn(
                     f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes"
                 )
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
@@ -201,13 +201,13 @@ class Outside:
         for change in found:
             if change.kind == OUTSIDE:
                 self._add(change)
-            elif change.kind != LEFT:
+            elif change.kind != LEFTOVER:
                 rest.append(change)
             elif self._setup is not None and self._setup.role == "worker":
                 self.new.append(change)
             else:
-                self.gathered(bool(change.before)).arrive(
-                    change, self._private.walls.id if self._private else "", call
+                self.leftovers(bool(change.before)).arrive(
+                    change, self._private.sandbox.id if self._private else "", call
                 )
         return rest
 

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.folders import changes
-from grid.api.folders.changes import LEFT, Change
+from grid.api.folders.changes import LEFTOVER, Change
 from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 
@@ -69,17 +69,17 @@ class Version(NamedTuple):
 class Private:
     """The folders. A file's name is the same on all machines: "tmp/a.csv", "home/a.csv"."""
 
-    def __init__(self, setup: wire.Setup, walls: wire.Walls) -> None:
+    def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
         self.setup = setup
-        self.walls = walls
+        self.sandbox = sandbox
         self.roots = {
-            path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in walls.private
+            path: path[1:] if path in ("/tmp", "/var/tmp") else "home" for path in sandbox.private
         }
         self._claimed: set[str] = set()
 
     def name(self, path: str) -> str:
         """Return the name of what is at an absolute path; "" if that isn't private."""
-        for folder in sorted((*self.roots, *self.walls.mounted), key=len, reverse=True):
+        for folder in sorted((*self.roots, *self.sandbox.mounted), key=len, reverse=True):
             if f"{path}/".startswith(f"{folder}/"):
                 return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
         return ""
@@ -100,7 +100,7 @@ class Private:
 
     def _is_own(self, path: str) -> bool:
         name = os.path.basename(path)
-        if path in self.walls.mounted or re.fullmatch(_CACHES, name):
+        if path in self.sandbox.mounted or re.fullmatch(_CACHES, name):
             return False
         return (
             not name.startswith(".")
@@ -126,7 +126,7 @@ class Private:
         claimed.
         """
         return os.path.join(
-            self.setup.spool, f"claimed-{self.walls.id}-{zlib.crc32(os.fsencode(name))}"
+            self.setup.spool, f"claimed-{self.sandbox.id}-{zlib.crc32(os.fsencode(name))}"
         )
 
 
@@ -139,21 +139,21 @@ class Journal:
         self._private = private
         self._watch = watch
         self._versions: dict[str, Version] = {}
-        self._told: dict[str, Version] = {}
+        self._reported: dict[str, Version] = {}
         self._opened: set[str] = set()  # held by earlier tasks, and perhaps still open
         self._held: set[str] = set()
         self._used: set[str] = set()
         self._removed: set[str] = set()
         self._pid = os.getpid()
         self._read = 0
-        self._room_bytes = SENT_BYTES_MAX
+        self._allowance_bytes = SENT_BYTES_MAX
         self._repeat_bytes = REPEATED_BYTES_MAX
         for root in private.roots:
             list(private.files(root, watch.notice))
 
     @functools.cached_property
     def _fd(self) -> int:
-        path = os.path.join(self._private.setup.spool, f"left-{self._private.walls.id}")
+        path = os.path.join(self._private.setup.spool, f"left-{self._private.sandbox.id}")
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def hold(self, path: str) -> None:
@@ -171,7 +171,7 @@ class Journal:
             self._used.clear()
         self._used.add(path)
 
-    def look_again(self, path: str) -> None:
+    def rescan(self, path: str) -> None:
         """Have the next `take` list this folder, which may not have been watched so far."""
         self._watch.elsewhere.setdefault(path, False)
 
@@ -213,7 +213,7 @@ class Journal:
             if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
                 paths.update((path, None) for path in self._versions if path.startswith(folders))
             return [
-                change for path in paths if self._is_free(path) for change in self._look(path)
+                change for path in paths if self._is_free(path) for change in self._report(path)
             ] + self._removals(touched)
         finally:
             self._opened.update(path for path in self._held if os.access(path, os.F_OK))
@@ -225,12 +225,14 @@ class Journal:
         # programs remove files, too
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [
-            Change(self._private.name(path), LEFT) for path in paths if not os.access(path, os.F_OK)
+            Change(self._private.name(path), LEFTOVER)
+            for path in paths
+            if not os.access(path, os.F_OK)
         ]
 
     def _is_mine(self, path: str) -> bool:
         """Whether this worker may write it even if another one does."""
-        return path in self._held or path in self._opened or path in self._told
+        return path in self._held or path in self._opened or path in self._reported
 
     def _is_free(self, path: str) -> bool:
         """Whether no other task has it to itself."""
@@ -257,20 +259,20 @@ class Journal:
         for line in data.splitlines():
             path, sent_bytes, repeated_bytes, *fields = json.loads(line)
             self._versions[path] = Version(*fields)
-            self._room_bytes -= sent_bytes
+            self._allowance_bytes -= sent_bytes
             self._repeat_bytes -= repeated_bytes
 
-    def _look(self, path: str) -> Iterator[Change]:
-        old, told = self._versions.get(path), self._told.get(path)
+    def _report(self, path: str) -> Iterator[Change]:
+        old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
-        is_known = (new == told and path not in self._held) or (
+        is_known = (new == reported and path not in self._held) or (
             new is old and new.held and not self._is_mine(path)
         )
         if is_known or (old is None and new.size < 0):
             return
         start = (
-            told.size
-            if told is not None and told.base == new.base and new.size > SMALL_BYTES
+            reported.size
+            if reported is not None and reported.base == new.base and new.size > SMALL_BYTES
             else 0
         )
         sent_bytes = len(data)
@@ -287,10 +289,10 @@ class Journal:
         if new is not old or any(costs):
             os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
             self._catch_up()
-        self._told[path] = new
+        self._reported[path] = new
         yield Change(
             new.name,
-            LEFT,
+            LEFTOVER,
             data=data,
             before=json.dumps(new._replace(start=start, held=path in self._held)).encode(),
         )
@@ -299,7 +301,7 @@ class Journal:
         """Return a file's version, which may be the old one, and as much of its end as no result
         has brought.
         """
-        new = Version(self._private.walls.id, self._private.name(path), self._read, self._read)
+        new = Version(self._private.sandbox.id, self._private.name(path), self._read, self._read)
         now_ns, state = changes.now_ns(), changes.state_of(path)
         if state is None or not stat.S_ISREG(state.mode):
             return old if old is not None and old.size < 0 else new, b""
@@ -316,7 +318,7 @@ class Journal:
             and state.size > SMALL_BYTES
         ):
             return old, b""
-        bytes_max = max(SMALL_BYTES, self._room_bytes // 4)
+        bytes_max = max(SMALL_BYTES, self._allowance_bytes // 4)
         if state.size - start > bytes_max:
             return new, b""
         try:

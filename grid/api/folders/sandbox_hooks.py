@@ -37,7 +37,7 @@ def _warn(explain: Explain, setup: wire.Setup, call: patches.Call) -> None:
     if isinstance(call.error, OSError):
         with contextlib.suppress(Exception):  # the job gets its own error, whatever its objects do
             if text := explain(call, call.error, setup):
-                outside_writes.current.tell(text)
+                outside_writes.current.warn(text)
 
 
 def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:

@@ -39,12 +39,12 @@ ITEMS_MAX: Final = 32
 """So many items of a list among a call's arguments are looked at. A longer list is data."""
 
 
-def hides(path: str, walls: wire.Walls) -> bool:
+def hides(path: str, sandbox: wire.Walls) -> bool:
     """Return whether the machine may have something else at this path than the job sees."""
-    return bool(hidden_by(path, walls))
+    return bool(hidden_by(path, sandbox))
 
 
-def hidden_by(path: str, walls: wire.Walls) -> str:
+def hidden_by(path: str, sandbox: wire.Walls) -> str:
     """Return the facade or private folder that hides a path, or ""."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
@@ -52,7 +52,7 @@ def hidden_by(path: str, walls: wire.Walls) -> str:
             return ""
         path = os.path.dirname(path)
     path = os.path.realpath(path)
-    return path if path in walls.facades or path in walls.private else ""
+    return path if path in sandbox.facades or path in sandbox.private else ""
 
 
 def how_to_share(folder: str, mode: str = "") -> str:
@@ -134,7 +134,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     return not_shown(path, setup, ":rw" if re.search(_WRITING, text) else "") if is_hidden else ""
 
 
-def is_of_job(frame: FrameType, setup: wire.Setup) -> bool:
+def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
     """Return whether a frame runs the job's own code, or calls a task's function."""
     module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
@@ -152,7 +152,7 @@ def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
     """
     entry = None
     for frame in call.callers():
-        if is_of_job(frame, setup):
+        if is_job_code(frame, setup):
             return entry
         entry = frame
     return None
@@ -167,7 +167,7 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
             *values.get(rest or "", ()),
             *values.get(keywords or "", {}).values(),
         ]
-    elif call.frame is not None and is_of_job(call.frame, setup):
+    elif call.frame is not None and is_job_code(call.frame, setup):
         given = [*call.args, *call.kwargs.values()]
     else:
         return []
@@ -178,9 +178,9 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
 class Lookups:
     """Keeps a hidden file from passing for a missing one, and a hidden folder for an empty one."""
 
-    def __init__(self, setup: wire.Setup, walls: wire.Walls) -> None:
+    def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
         self._setup = setup
-        self._walls = walls
+        self._sandbox = sandbox
 
     def guard(self) -> None:
         """Check the job's lookups from now on."""
@@ -199,16 +199,16 @@ class Lookups:
             return
         if outside_writes.current.elsewhere(path) and "makedirs" not in through:
             raise GridError(not_shown(path, self._setup)) from None
-        if not hides(path, self._walls):
+        if not hides(path, self._sandbox):
             return
-        if path in self._walls.private:  # the job may be looking for files of its own
-            outside_writes.current.tell(not_shown(path, self._setup))
+        if path in self._sandbox.private:  # the job may be looking for files of its own
+            outside_writes.current.warn(not_shown(path, self._setup))
         elif os.access(path, os.F_OK) or any(
             word in function for function in through for word in _SEARCHING
         ):
             raise GridError(not_shown(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
-            outside_writes.current.tell(not_shown(path, self._setup))
+            outside_writes.current.warn(not_shown(path, self._setup))
 
     def _asked_through(self, call: patches.Call) -> list[str] | None:
         """Return the standard library's functions through which the job's own code asks; None if it
@@ -217,7 +217,7 @@ class Lookups:
         through: list[str] = []
         for frame in call.callers():
             if str(frame.f_globals.get("__name__")).partition(".")[0] not in _ON_BEHALF:
-                return through if is_of_job(frame, self._setup) else None
+                return through if is_job_code(frame, self._setup) else None
             through.append(frame.f_code.co_name)
         return None
 

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import changes, outside_writes
-from grid.api.folders.changes import FOLDER, LINK, PART, WHOLE, Change, State
+from grid.api.folders.changes import APPENDED, FOLDER, LINK, WHOLE, Change, State
 from grid.api.folders.folder import Folder
 from grid.api.folders.leftovers import BYTES_MAX, listed
 from grid.api.folders.local_copy import open_inodes, removals
@@ -51,7 +51,7 @@ class SavedFiles:
 
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
-        self._sent = folder.sent
+        self._layer_builder = folder.sent
         self._private_before = list(outside_writes.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
@@ -76,7 +76,7 @@ class SavedFiles:
             for name, stream in self._open()
             if stream is not None
         }
-        self._sent.capture()
+        self._layer_builder.capture()
         self._copy.arrivals.forget()
         now_ns, now, first = changes.now_ns(), changes.scan(self._copy.root), self._copy.first
         changed = {
@@ -114,9 +114,9 @@ class SavedFiles:
             with contextlib.suppress(FileNotFoundError):  # a task's second run may still be at work
                 private[name] = stored(path)
         leftovers = (
-            outside_writes.current.gathered().save(stored) if outside_writes.current.left() else []
+            outside_writes.current.leftovers().save(stored) if outside_writes.current.left() else []
         )
-        return Snapshot(found, positions, self._sent.own, private, leftovers), blobs
+        return Snapshot(found, positions, self._layer_builder.own, private, leftovers), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
         """Make the folder what it was."""
@@ -135,8 +135,8 @@ class SavedFiles:
         for name, stream in streams:
             if stream is not None and name in snapshot.positions:
                 stream.seek(snapshot.positions[name])
-        self._sent.capture()
-        self._sent.own = snapshot.own
+        self._layer_builder.capture()
+        self._layer_builder.own = snapshot.own
 
     def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
         """Flush and return the files that are open for writing; None for those that are not
@@ -172,7 +172,7 @@ def _restore_outside(snapshot: Snapshot) -> None:
             _write(path, change)
         elif name in own:
             changes.remove(own[name])
-    outside_writes.current.gathered().restore(snapshot.leftovers, _write)
+    outside_writes.current.leftovers().restore(snapshot.leftovers, _write)
 
 
 def _write(path: str, change: Change) -> None:
@@ -183,7 +183,7 @@ def _write(path: str, change: Change) -> None:
             folder,
             Change(
                 name,
-                PART if number else WHOLE,
+                APPENDED if number else WHOLE,
                 change.mode | stat.S_IWUSR,
                 data,
                 time_ns=change.time_ns,

@@ -42,7 +42,7 @@ def guard(setup: wire.Setup) -> None:
     if setup.unsent:
         _Unsent(setup).guard()
     if setup.left:
-        _guard_left(setup)
+        _guard_oversized_folders(setup)
     if setup.walls is not None:
         from grid.api.folders import (
             sandbox_hooks,
@@ -71,7 +71,7 @@ def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
     return False
 
 
-def _guard_left(setup: wire.Setup) -> None:
+def _guard_oversized_folders(setup: wire.Setup) -> None:
     """Guard folders that were too large to be sent. They are there, for files may be written into
     them, but would look empty."""
     left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.left]
@@ -119,7 +119,7 @@ class _Unsent:
             else ""
         )
 
-    def _is_missed(self, name: str) -> bool:
+    def _was_left_out(self, name: str) -> bool:
         """Whether there may be something at home where nothing is here."""
         if not name or os.path.lexists(os.path.join(self._setup.code, name)):
             return False
@@ -135,7 +135,7 @@ class _Unsent:
         if missed and _is_asked_by_job(call, self._setup):
             parts = name.split("/")
             above = ("/".join(parts[:count]) for count in range(1, len(parts)))
-            path = os.path.join(self._setup.code, next(filter(self._is_missed, above), name))
+            path = os.path.join(self._setup.code, next(filter(self._was_left_out, above), name))
             raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
@@ -156,14 +156,14 @@ class _Unsent:
     def _after_stat(self, call: patches.Call) -> None:
         if isinstance(call.error, FileNotFoundError):
             name = self._relative(call.path())
-            self._check(call, name, self._is_missed(name))
+            self._check(call, name, self._was_left_out(name))
 
     def _before_listing(self, call: patches.Call) -> None:
         if name := self._relative(call.path(default=".")):
             self._check(
                 call,
                 name,
-                self._is_missed(name) or any(map(self._is_missed, self._names.get(name, ()))),
+                self._was_left_out(name) or any(map(self._was_left_out, self._names.get(name, ()))),
             )
 
     def _before_iglob(self, call: patches.Call) -> None:
@@ -185,12 +185,14 @@ class _Unsent:
             self._check(
                 call,
                 pattern,
-                self._is_missed(patterns.split(pattern)[0]) and self._is_missed(pattern),
+                self._was_left_out(patterns.split(pattern)[0]) and self._was_left_out(pattern),
             )
             matches = patterns.matcher(pattern, whole=True)
             unsent_names = (name for names in self._names.values() for name in names)
             self._check(
-                call, pattern, any(matches(name) and self._is_missed(name) for name in unsent_names)
+                call,
+                pattern,
+                any(matches(name) and self._was_left_out(name) for name in unsent_names),
             )
 
     def _before_rmtree(self, call: patches.Call) -> None:

@@ -40,7 +40,7 @@ def finish() -> None:
         session.release()
         _keep_modules()
     try:
-        outside_writes.current.bring_home()
+        outside_writes.current.deliver_leftovers()
     except GridError as error:
         print(f"grid: {error}", file=sys.stderr)
         _fail()

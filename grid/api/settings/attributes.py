@@ -45,7 +45,7 @@ SIMPLE: Final = (
     types.BuiltinFunctionType,
 )
 """What settings are made of: it can be compared with what it was."""
-_first: dict[Path, Any] = {}
+_originals: dict[Path, Any] = {}
 """What this process had before a function wanted it otherwise."""
 
 
@@ -155,7 +155,7 @@ def _expanded(owner: Any, rest: str) -> list[str]:
 
 def _read() -> dict[Path, Any]:
     names = vars(sys.modules["__main__"])
-    paths = dict.fromkeys(_first)
+    paths = dict.fromkeys(_originals)
     for name, rest, imported in assigned():
         owner = names[name] if name in names else _loaded(imported)
         if (place := _module_of(name, owner)) is not None:
@@ -179,11 +179,11 @@ def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
 
 def _apply(value: dict[Path, Any]) -> None:
     for path, wanted in (
-        {path: _first[path] for path in _first if path not in value} | value
+        {path: _originals[path] for path in _originals if path not in value} | value
     ).items():
         *folders, name = path[1].split(".")
         holder: Any = reduce(getattr, folders, importlib.import_module(path[0]))
-        _first.setdefault(path, getattr(holder, name, None))
+        _originals.setdefault(path, getattr(holder, name, None))
         setattr(holder, name, wanted)
 
 

@@ -28,21 +28,21 @@ def _library(
 
     def changed() -> Options:
         try:
-            now, first = read(sys.modules[name])
+            now, defaults = read(sys.modules[name])
         except (KeyError, AttributeError):  # it isn't loaded, or not yet to the end
             return {}
         return {
             option: value
             for option, value in now.items()
-            if option in first and value != first[option]
+            if option in defaults and value != defaults[option]
         }
 
     def apply(options: Options) -> None:
         library = importlib.import_module(name) if options else sys.modules[name]
-        _, first = read(library)
+        _, defaults = read(library)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # options that the library is about to rename
-            update(library, {option: first[option] for option in changed()} | options)
+            update(library, {option: defaults[option] for option in changed()} | options)
 
     return Setting(
         changed,
@@ -71,13 +71,13 @@ NUMPY_PRINTING = {
 }
 
 
-WITHOUT_WINDOWS: Final = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
+HEADLESS_BACKENDS: Final = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template")
 
 
 def _read_matplotlib(library: Any) -> tuple[Options, Options]:
     """Leave out a backend that opens windows or isn't chosen yet: a worker may have no screen."""
     now = dict(dict.items(library.rcParams))
-    if str(now["backend"]).lower() not in WITHOUT_WINDOWS:
+    if str(now["backend"]).lower() not in HEADLESS_BACKENDS:
         del now["backend"]
     return now, dict(dict.items(library.rcParamsDefault))
 
@@ -89,12 +89,12 @@ def _update_matplotlib(library: Any, options: Options) -> None:
 
 def _read_pandas(library: Any) -> tuple[Options, Options]:
     config = library._config.config
-    first = {option: known.defval for option, known in config._registered_options.items()}
+    defaults = {option: known.defval for option, known in config._registered_options.items()}
     now = {}
-    for option in first:
+    for option in defaults:
         folder, name = config._get_root(option)
         now[option] = folder[name]
-    return now, first
+    return now, defaults
 
 
 def _update_pandas(library: Any, options: Options) -> None:
@@ -130,5 +130,5 @@ LIBRARIES: dict[str, Setting] = {
         ("pandas._config.config._set_option", "pandas._config.config._set_option_impl"),
     ),
 }
-PRIVATE: Final = {"matplotlib": "matplotlib's options", "pandas": "pandas' options"}
+PRIVATE_SETTERS: Final = {"matplotlib": "matplotlib's options", "pandas": "pandas' options"}
 """By module, settings whose setters are private and may change. Each new stage reads them, too."""

@@ -102,8 +102,8 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
         )
         cloud_dumps((type(handler), state))
     except Exception as error:
-        loss = f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, which can't be sent"
-        warn(f"{loss}: {error}", about=loss)
+        warning = f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, which can't be sent"
+        warn(f"{warning}: {error}", about=warning)
         return None
     if isinstance(handler, logging.FileHandler):
         _share(handler)
@@ -133,14 +133,14 @@ def _load_handler(name: str, data: bytes) -> logging.Handler:
 class _Missing(logging.Handler):
     """Stands for a handler that this process can't have, and says so once."""
 
-    def __init__(self, loss: str) -> None:
+    def __init__(self, warning: str) -> None:
         super().__init__()
-        self._loss = loss
+        self._loss = warning
 
     def emit(self, record: logging.LogRecord) -> None:
-        loss, self._loss = self._loss, ""
-        if loss:
-            print(f"grid: {loss}", file=sys.stderr)
+        warning, self._loss = self._loss, ""
+        if warning:
+            print(f"grid: {warning}", file=sys.stderr)
 
 
 def _share(handler: logging.FileHandler) -> None:

@@ -79,18 +79,20 @@ class _Imported:
         self.large: list[tuple[Any, bytes]] = []
         """Such that is long, and its pickle."""
         for name, value in self.values.items():
-            if name[:2] != "__" and not _is_constant(value) and (pickled := _dump_short(value)):
+            if name[:2] != "__" and not _is_constant(value) and (pickled := _dump_bounded(value)):
                 if len(pickled) <= QUICK_BYTES_MAX:
                     self.data.append(value)
                 else:
                     self.large.append((value, pickled))
         self.pickled = _dump(self.data)
 
-    def same(self) -> bool:
+    def is_unchanged(self) -> bool:
         """Whether nothing differs at all."""
-        return self.holds() and all(_dump(value) == pickled for value, pickled in self.large)
+        return self.looks_unchanged() and all(
+            _dump(value) == pickled for value, pickled in self.large
+        )
 
-    def holds(self) -> bool:
+    def looks_unchanged(self) -> bool:
         """Whether nothing differs, but for large data that was changed in place."""
         values = vars(self.holder)
         return (
@@ -125,7 +127,7 @@ def _is_constant(value: Any) -> bool:
     )
 
 
-class _Short(io.BytesIO):
+class _BoundedBuffer(io.BytesIO):
     """A file that takes VALUE_BYTES_MAX."""
 
     def write(self, data: Any) -> int:
@@ -135,9 +137,9 @@ class _Short(io.BytesIO):
         return super().write(data)
 
 
-def _dump_short(value: Any) -> bytes:
+def _dump_bounded(value: Any) -> bytes:
     """As `_dump`; also b"" if it is too long."""
-    out = _Short()
+    out = _BoundedBuffer()
     try:
         pickle.Pickler(out, 5).dump(value)
     except Exception:
@@ -159,7 +161,7 @@ class Modules:
     name = "modules"
 
     def __init__(self) -> None:
-        self.told: Any = None
+        self.on_import: Any = None
         """Is told of each import, or reload, that has ended."""
         self._imported: dict[str, _Imported] = {}
         self._last: tuple[bytes | None, list[_Imported]] = None, []
@@ -168,14 +170,14 @@ class Modules:
         """In a worker: what the function that runs wants otherwise."""
         self._sources: dict[str, bytes] = {}
         """Of modules that it wants as they were when its caller had loaded them again."""
-        self._first: dict[str, dict[str, Any]] = {}
+        self._originals: dict[str, dict[str, Any]] = {}
         """What was in such modules before."""
 
     def note(self, module: types.ModuleType) -> None:
         """A module's import, or reload, has ended."""
         name = module.__name__
-        if self.told is not None:
-            self.told(module)
+        if self.on_import is not None:
+            self.on_import(module)
         if not is_own(getattr(module, "__file__", None)):
             return
         before = self._imported.get(name)
@@ -219,7 +221,7 @@ class Modules:
         for name, imported in list(self._imported.items()):
             if imported.source is not None:
                 sources[name] = imported.source
-            if imported.same():
+            if imported.is_unchanged():
                 seen.append(imported)
             else:
                 seen.append(_Imported(imported.holder))
@@ -238,11 +240,11 @@ class Modules:
         try:
             return cloud_dumps((changes, sources))
         except Exception:
-            loss = "tasks see {}.{} as it was when its module was imported, for what it is now"
+            warning = "tasks see {}.{} as it was when its module was imported, for what it is now"
             sent = {
                 at: value
                 for at, value in changes.items()
-                if can_send(value, loss.format(*at).replace(":", "."))
+                if can_send(value, warning.format(*at).replace(":", "."))
             }
             return cloud_dumps((sent, sources))
 
@@ -251,7 +253,7 @@ class Modules:
         last, seen = self._last
         if last == state and len(seen) == len(self._imported):
             for imported in seen:
-                if not imported.holds():
+                if not imported.looks_unchanged():
                     break
             else:
                 return False
@@ -277,9 +279,9 @@ class Modules:
         if name not in self._imported:
             return
         module = self._imported[name].holder
-        first = self._first.setdefault(name, dict(vars(module)))
+        original = self._originals.setdefault(name, dict(vars(module)))
         vars(module).clear()
-        vars(module).update(first)
+        vars(module).update(original)
         if source is not None:
             exec(compile(source, module.__file__, "exec", dont_inherit=True), vars(module))
         self._note(name, module)

@@ -24,11 +24,20 @@ from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
 from grid.api.settings.attributes import ATTRIBUTES, assigned
-from grid.api.settings.libraries import LIBRARIES, PRIVATE
-from grid.api.settings.standard import PYTHONS, SYSTEMS, Setting, getcontext, glance, started_with
+from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
+from grid.api.settings.standard import (
+    PYTHON_SETTINGS,
+    SYSTEM_SETTINGS,
+    Setting,
+    getcontext,
+    polled_values,
+    started_with,
+)
 from grid.api.settings.switches import SWITCHES, any_loaded
 
-TABLE = SYSTEMS | PYTHONS | LIBRARIES | {"switches": SWITCHES, "attributes": ATTRIBUTES}
+TABLE = (
+    SYSTEM_SETTINGS | PYTHON_SETTINGS | LIBRARIES | {"switches": SWITCHES, "attributes": ATTRIBUTES}
+)
 
 _UNSET = object()
 """Stands for a setting that no process has: so what this one has is sent."""
@@ -36,12 +45,12 @@ _UNKNOWN = b""
 """It has to be made from the settings."""
 
 
-class _Seen:
+class _Reading:
     """The settings as one thread read them last."""
 
     def __init__(self) -> None:
         self.version = -1
-        self.glance: tuple[Any, ...] = ()
+        self.polled_values: tuple[Any, ...] = ()
         """A copy of what `glance` returned."""
         self.context: contextvars.Context | None = None
         self.values: dict[str, Any] = {}
@@ -51,13 +60,13 @@ class _Seen:
         self.state: bytes | None = _UNKNOWN
         """What a function travels with that is called now."""
 
-    def holds(self, version: int) -> bool:
+    def is_current(self, version: int) -> bool:
         """Whether nothing has changed. Asked at each submit. `version`: the process's own."""
         return (
             self.version == version
-            and glance() == self.glance
+            and polled_values() == self.polled_values
             and contextvars.copy_context() == self.context
-            and bool(self.values["decimal"].holds(getcontext()))
+            and bool(self.values["decimal"].is_current(getcontext()))
         )
 
 
@@ -99,24 +108,24 @@ class Process:
     def begin(self, inherited: bytes = b"") -> None:
         """Take this process, with what `inherit` returned elsewhere, as a fresh one of its job."""
         if inherited:
-            fresh = dict(self._look().values)
+            fresh = dict(self._refresh().values)
             values = self._load(inherited, {})
             self._inherited = frozenset(
-                name for name in PYTHONS if name in values and values[name] != fresh[name]
+                name for name in PYTHON_SETTINGS if name in values and values[name] != fresh[name]
             )
             self._apply(values)
         self._watch()
-        seen = self._look()
+        seen = self._refresh()
         self._base, self._target, seen.state = dict(seen.values), dict(seen.values), None
 
     def begin_elsewhere(self) -> None:
         """Take a process of another machine, which inherits nothing from here, as a fresh one."""
         self.begin()
         self._base |= dict.fromkeys(
-            ("time zone", "umask", *PYTHONS, *LIBRARIES, "switches"), _UNSET
+            ("time zone", "umask", *PYTHON_SETTINGS, *LIBRARIES, "switches"), _UNSET
         )
         self._base["environment"] = started_with()
-        self._look().state = _UNKNOWN
+        self._refresh().state = _UNKNOWN
 
     def release(self) -> None:
         """The script has ended: let go of its globals."""
@@ -125,7 +134,7 @@ class Process:
     def inherit(self) -> bytes:
         """Return the settings, pickled, that child processes don't inherit by themselves."""
         self._watch()
-        values = self._look().values
+        values = self._refresh().values
         return self._dump(
             {
                 name: self._table[name].pack(value, {})
@@ -136,7 +145,7 @@ class Process:
 
     def capture(self) -> bytes | None:
         """See `grid.api.session.process_state`."""
-        for module, name in PRIVATE.items():
+        for module, name in PRIVATE_SETTERS.items():
             if module in sys.modules:
                 self._changed(name)
         self._sample()
@@ -154,7 +163,7 @@ class Process:
         self._switches = any_loaded()
         if self._switches:
             self._changed("switches")
-        seen = self._look()
+        seen = self._refresh()
         if seen.state is _UNKNOWN:
             own = {name: value for name, value in seen.values.items() if value != self._base[name]}
             packed = {
@@ -166,11 +175,11 @@ class Process:
 
     def changed(self, state: bytes | None) -> bool:
         """See `grid.api.session.process_state`."""
-        seen: _Seen | None = getattr(self._local, "seen", None)
+        seen: _Reading | None = getattr(self._local, "seen", None)
         if (
             seen is None
             or seen.state is _UNKNOWN
-            or not seen.holds(self._version)
+            or not seen.is_current(self._version)
             or (self._assigned and self._assigns(seen))
         ):
             return self._state() != state
@@ -178,7 +187,7 @@ class Process:
             return self._state() != state
         return seen.state != state
 
-    def _assigns(self, seen: _Seen) -> bool:
+    def _assigns(self, seen: _Reading) -> bool:
         """Whether the script has changed an attribute of an installed module since."""
         return self._may_assign() and ATTRIBUTES.read() != seen.values["attributes"]
 
@@ -206,60 +215,62 @@ class Process:
             self._sent = frozenset(values)
             self._entered = state
         self._apply(self._target)
-        seen = self._look()
+        seen = self._refresh()
         # a time zone or a limit may come out a little differently
         self._target, self._changes = dict(seen.values), seen.changes
 
     @property
-    def right(self) -> bool:
+    def is_unchanged(self) -> bool:
         """Whether nothing was changed since `enter`."""
         self._sample()
-        seen = self._look()
+        seen = self._refresh()
         return seen.changes == self._changes or seen.values == self._target
 
-    def put_right(self) -> None:
+    def restore(self) -> None:
         """Undo what was changed since `enter`. Raises what can't be undone."""
-        if not self.right:
+        if not self.is_unchanged:
             self._apply(self._target)
-            self._changes = self._look().changes
+            self._changes = self._refresh().changes
 
     def adopt(self) -> None:
         """Keep what modules have set while they were imported, unless the caller has set it."""
-        for name, value in self._look().values.items():
+        for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
                 self._base[name] = self._target[name] = value
 
     # ---- reading ---------------------------------------------------------------------------------
 
-    def _look(self) -> _Seen:
+    def _refresh(self) -> _Reading:
         """Read again what may have changed."""
         try:
-            seen: _Seen = self._local.seen
+            seen: _Reading = self._local.seen
         except AttributeError:
-            seen = self._local.seen = _Seen()
-        if not seen.holds(self._version):
+            seen = self._local.seen = _Reading()
+        if not seen.is_current(self._version):
             self._read(seen)
         return seen
 
     def _sample(self) -> None:
         """Have the next `_look` notice changes of the sampled settings."""
-        seen: _Seen | None = getattr(self._local, "seen", None)
+        seen: _Reading | None = getattr(self._local, "seen", None)
         for name in self._sampled:
             if seen is not None and self._table[name].read() != seen.values.get(name):
                 self._changed(name)
 
-    def _read(self, seen: _Seen) -> None:
+    def _read(self, seen: _Reading) -> None:
         self._watch()
         version, context, changed = self._version, contextvars.copy_context(), False
-        now = tuple(part.copy() if isinstance(part, list | dict) else part for part in glance())
-        same_context, same_glance = seen.context == context, seen.glance == now
+        now = tuple(
+            part.copy() if isinstance(part, list | dict) else part for part in polled_values()
+        )
+        same_context, same_polled = seen.context == context, seen.polled_values == now
         for name, setting in self._table.items():
             touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
             # for `captureWarnings`
             polled = name == "decimal" or (
-                not same_glance and (setting.polled or name == "logging")
+                not same_polled and (setting.polled or name == "logging")
             )
             if not touched and not polled:
                 continue
@@ -268,7 +279,7 @@ class Process:
             if name not in seen.values or value != seen.values[name]:
                 seen.values[name] = value
                 changed = True
-        seen.version, seen.glance, seen.context = version, now, context
+        seen.version, seen.polled_values, seen.context = version, now, context
         if changed:
             seen.state = _UNKNOWN
             seen.changes += 1
@@ -276,7 +287,9 @@ class Process:
     def _dump(self, packed: dict[str, Any]) -> bytes:
         """Pickle the system's settings and the others apart: see `_load`."""
         system = {
-            name: value for name, value in packed.items() if name in SYSTEMS and name != "signals"
+            name: value
+            for name, value in packed.items()
+            if name in SYSTEM_SETTINGS and name != "signals"
         }
         others = {name: value for name, value in packed.items() if name not in system}
         return pickle.dumps((self._dump_part(system), self._dump_part(others)), 5)
@@ -285,12 +298,12 @@ class Process:
         try:
             return cloud_dumps(packed)
         except Exception:
-            loss = "tasks run without this process's {}, which"
+            warning = "tasks run without this process's {}, which"
             return cloud_dumps(
                 {
                     name: value
                     for name, value in packed.items()
-                    if can_send(value, loss.format(name))
+                    if can_send(value, warning.format(name))
                 }
             )
 
@@ -312,7 +325,7 @@ class Process:
         return values
 
     def _apply(self, values: dict[str, Any]) -> None:
-        now = self._look().values
+        now = self._refresh().values
         for name, value in values.items():
             if now[name] != value:
                 try:
@@ -337,7 +350,7 @@ class Process:
             # another thread may be here, too
             if patches.is_loaded(path) and (name := self._setters.pop(path, None)):
                 # another thread might read it between a notice and the change
-                if name in SYSTEMS or name in PYTHONS:
+                if name in SYSTEM_SETTINGS or name in PYTHON_SETTINGS:
                     patches.observe(path, after=functools.partial(self._set, name))
                 # libraries search the stack for their caller, so they must find no frame of ours
                 else:

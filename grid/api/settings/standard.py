@@ -59,7 +59,7 @@ class Setting(NamedTuple):
     """
 
 
-def glance() -> tuple[Any, ...]:
+def polled_values() -> tuple[Any, ...]:
     """Return values of which one changes whenever a polled setting does, except for `decimal`.
 
     This runs at each submit, so it uses only lookups and C functions that make no system call.
@@ -93,7 +93,9 @@ _field_size_limit = _csv.field_size_limit  # a worker patches it
 
 # ---- how single settings are read, applied and sent ----------------------------------------------
 
-MACHINES_OWN = frozenset({"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"})
+PER_MACHINE_VARIABLES = frozenset(
+    {"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"}
+)
 """Variables that each machine has its own of: what a script adds to one is added to the other's."""
 
 
@@ -128,7 +130,7 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                 os.fsdecode(value.get(key, b"")),
                 os.fsdecode(base.get(key, b"")),
             )
-            pieces = text.split(known) if known and name in MACHINES_OWN else [text]
+            pieces = text.split(known) if known and name in PER_MACHINE_VARIABLES else [text]
             parts = [
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
@@ -220,7 +222,7 @@ class _Decimal:
     def __reduce__(self) -> Any:
         return _Decimal, (self.context,)
 
-    def holds(self, now: decimal.Context) -> bool:
+    def is_current(self, now: decimal.Context) -> bool:
         """Whether what scripts change of a context is still like it."""
         return now.prec == self.prec and now.rounding == self.rounding and now.traps == self.traps
 
@@ -238,10 +240,12 @@ def _apply_filters(value: list[Any]) -> None:
 
 def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
     """Pickle those apart whose category has to be imported."""
-    return [entry if entry[2].__module__ == "builtins" else _Apart(entry) for entry in value]
+    return [
+        entry if entry[2].__module__ == "builtins" else _PickledSeparately(entry) for entry in value
+    ]
 
 
-class _Apart:
+class _PickledSeparately:
     """Is loaded as the pickle of its value."""
 
     def __init__(self, value: Any) -> None:
@@ -345,7 +349,7 @@ def _read_stack_size(size: Callable[[int], int] = threading.stack_size) -> int:
     return now
 
 
-CSV_OWN = frozenset({"excel", "excel-tab", "unix"})
+CSV_BUILT_IN = frozenset({"excel", "excel-tab", "unix"})
 """Dialects that the csv module registers itself."""
 CSV_FORMAT = (
     "delimiter",
@@ -360,7 +364,7 @@ CSV_FORMAT = (
 
 
 def _read_dialects() -> dict[str, dict[str, Any]]:
-    names = sorted(set(_csv.list_dialects()) - CSV_OWN)
+    names = sorted(set(_csv.list_dialects()) - CSV_BUILT_IN)
     return {
         name: {part: getattr(_csv.get_dialect(name), part) for part in CSV_FORMAT} for name in names
     }
@@ -376,7 +380,7 @@ def _apply_dialects(value: dict[str, dict[str, Any]]) -> None:
 
 # ---- the table -----------------------------------------------------------------------------------
 
-SYSTEMS: dict[str, Setting] = {
+SYSTEM_SETTINGS: dict[str, Setting] = {
     "environment": Setting(
         _read_environment,
         _apply_environment,
@@ -436,7 +440,7 @@ SYSTEMS: dict[str, Setting] = {
 }
 """What the operating system keeps for a process."""
 
-PYTHONS: dict[str, Setting] = {
+PYTHON_SETTINGS: dict[str, Setting] = {
     "recursion limit": Setting(sys.getrecursionlimit, sys.setrecursionlimit, polled=True),
     "stack size": Setting(_read_stack_size, threading.stack_size, ("threading.stack_size",)),
     "digits": Setting(sys.get_int_max_str_digits, sys.set_int_max_str_digits, polled=True),

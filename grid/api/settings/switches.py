@@ -94,7 +94,7 @@ KNOWN: Final = {
         )
     },
 }
-_first: dict[Key, Any] = {}
+_originals: dict[Key, Any] = {}
 """What this process had before a function wanted it otherwise."""
 
 
@@ -118,11 +118,11 @@ def _read() -> dict[Key, Any]:
 
 
 def _apply(values: dict[Key, Any]) -> None:
-    undone = {key: _first.pop(key) for key in list(_first) if key not in values}
+    undone = {key: _originals.pop(key) for key in list(_originals) if key not in values}
     for key, value in (undone | values).items():
         library, switch = importlib.import_module(key[0]), KNOWN[key[0]][key[1]]
         if key in values:
-            _first.setdefault(key, switch.get(library))
+            _originals.setdefault(key, switch.get(library))
         switch.set(library, value)
 
 

@@ -45,7 +45,7 @@ def main(sock: socket.socket) -> int:
     module = types.ModuleType("__main__")
     module.__dict__.update(__file__=setup.script, __builtins__=builtins, __cached__=None)
     sys.modules["__main__"] = module
-    atexit.register(folder.tell_removed, os.getcwd())
+    atexit.register(folder.report_removed, os.getcwd())
     try:
         with io.open_code(setup.script) as file:
             source = file.read()

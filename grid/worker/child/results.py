@@ -339,7 +339,7 @@ class Reporter:
                 )
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
                 named = [
-                    change._replace(data=b"") for change in files if change.kind == changes.LEFT
+                    change._replace(data=b"") for change in files if change.kind == changes.LEFTOVER
                 ]
                 files = [change for change in files if not change.name] + named
             body = serialize.dump_exception(error, files)
@@ -362,7 +362,7 @@ class Reporter:
         )
         size = memoryview(data).nbytes
         return printed._replace(
-            kind=changes.AWAY, data=(self._session.requests.put([memoryview(data)], size), size)
+            kind=changes.DEFERRED, data=(self._session.requests.put([memoryview(data)], size), size)
         )
 
     def _send_failure(

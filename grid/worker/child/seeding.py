@@ -39,7 +39,7 @@ class Seeder:
         for name in MASKS:
             if name in sys.modules:
                 self._imported(sys.modules[name])
-        MODULES.told = self._imported
+        MODULES.on_import = self._imported
 
     def watch(self, seed_of: Callable[[], int]) -> None:
         """Seed each generator that is imported later with the value of `seed_of()` at that time."""

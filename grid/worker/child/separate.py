@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from grid.api.folders import outside_writes
-from grid.api.folders.changes import LEFT, OUTSIDE, Change
+from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -78,7 +78,7 @@ class SeparateReporter(Reporter):
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)
         # Warn every time, because printed output may be dropped on its way to the user.
-        if any(change.kind == LEFT and change.before for change in found):
+        if any(change.kind == LEFTOVER and change.before for change in found):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
             # This notice names the machine, and only a worker's first task produces it. It would
@@ -88,7 +88,7 @@ class SeparateReporter(Reporter):
                     wire.Print(self._run.stage, index, 2),
                     os.fsencode(f"{outside_writes.line(change)}\n"),
                 )
-        return [change for change in found if change.kind not in (LEFT, OUTSIDE)]
+        return [change for change in found if change.kind not in (LEFTOVER, OUTSIDE)]
 
     def _attach(self, index: int, files: list[Change]) -> None:
         super()._attach(max(index, self._lo + self._writer.count), files)

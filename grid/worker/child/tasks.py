@@ -150,7 +150,7 @@ class TaskLoop:
             1,
             0,
             0,
-            run.timed or (self._files is not None and self._files.lacks_files),
+            run.timed or (self._files is not None and self._files.has_deferred_files),
         )
         while True:
             if count and self._open.files:

@@ -73,14 +73,14 @@ class Tidy:
     @property
     def due(self) -> bool:
         """True if the process has changed and must be restored."""
-        return not (self._prints.installed and PROCESS.right)
+        return not (self._prints.installed and PROCESS.is_unchanged)
 
     def put_right(self) -> None:
         """Undo the changes that tasks have made. Raises an exception if a change can't be
         undone.
         """
         self._prints.install()
-        PROCESS.put_right()
+        PROCESS.restore()
 
 
 def finish(alone: bool) -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from grid.api.errors import GridError
 from grid.api.folders import changes, watcher
-from grid.api.folders.changes import EDIT, GONE, PART, WHOLE, Arrivals, Change
+from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, Arrivals, Change
 from grid.api.folders.folder import Folder
 from grid.api.folders.layers import written
 from grid.api.pickling import serialize
@@ -61,15 +61,18 @@ def replace(root: Path) -> None:
             [("data/table.csv", EDIT)],
             marks=pytest.mark.skipif(not HAS_PROC, reason="needs inotify"),
         ),
-        (lambda root: os.system(f"echo 1,2 >> {root}/data/table.csv"), [("data/table.csv", PART)]),
-        (lambda root: (root / "run.sh").unlink(), [("run.sh", GONE)]),
+        (
+            lambda root: os.system(f"echo 1,2 >> {root}/data/table.csv"),
+            [("data/table.csv", APPENDED)],
+        ),
+        (lambda root: (root / "run.sh").unlink(), [("run.sh", REMOVED)]),
         (lambda root: (root / "base").write_bytes(b"SQLite format 3\0..."), [("base", EDIT)]),
-        (replace, [("data/table.csv", GONE), ("data", GONE), ("data", WHOLE)]),
+        (replace, [("data/table.csv", REMOVED), ("data", REMOVED), ("data", WHOLE)]),
         (
             rename,
             [
-                ("data/table.csv", GONE),
-                ("data", GONE),
+                ("data/table.csv", REMOVED),
+                ("data", REMOVED),
                 ("moved", changes.FOLDER),
                 ("moved/table.csv", WHOLE),
             ],
@@ -101,7 +104,7 @@ def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Fol
             log.write(line)
             log.flush()
             pieces.append([(change.kind, bytes(change.data)) for change in folder.take()])
-    assert pieces == [[(PART, b"one\n")], [(PART, b"two\n")]]
+    assert pieces == [[(APPENDED, b"one\n")], [(APPENDED, b"two\n")]]
 
 
 def test_no_result_is_reported_while_its_files_are_being_taken(
@@ -173,12 +176,12 @@ def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does
     for index in (2, 0, 3, 1):
         arrivals.make(
             [
-                Change("log", PART, 0o100644, b"%d" % index),
+                Change("log", APPENDED, 0o100644, b"%d" % index),
                 Change("last", WHOLE, 0o100600, b"%d" % index),
             ],
             (0, index),
         )
-    arrivals.make([Change("log", PART, 0o100644, b"next")], (1, 0))
+    arrivals.make([Change("log", APPENDED, 0o100644, b"next")], (1, 0))
     assert (tmp_path / "log").read_text() == "0123next"
     assert (tmp_path / "last").read_text() == "3"
     assert (tmp_path / "last").stat().st_mode & 0o777 == 0o600
