@@ -1,11 +1,27 @@
-"""The job's folder, of which each process has a copy, and how changes travel between the copies.
+"""Keeps a job's files consistent between its script and its tasks, which run on many machines.
 
-`folder.py` collects what a task has changed, and resets the copy for the next one;
-`sent.py` finds what a caller has changed by the time of a call. `changes.py` describes single
-changes and applies them. `watch.py` asks the kernel whether there were any, and `opens.py` records
-whether a task appended or overwrote. `unsent.py` explains errors about files that were never sent,
-and `questions.py` raises them where Python would only say that there is no such file. `outside.py`
-tells of files that stay where a task has written them. In a sandbox, `walls.py` and `caught.py`
-explain what is hidden, and `private.py`, `scratch.py` and `leftovers.py` bring home what is left in
-its /tmp and home.
+This code runs inside the job's own processes: the driver, which runs the script, and the workers,
+which run tasks.
+
+Each process has its own copy of the job's folder. These modules synchronize the copies:
+
+- `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
+- `layers.py` packs a caller's changes so that they can be sent with its calls.
+- `changes.py` describes one change to a file, and merges the changes of many tasks.
+- `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
+- `opens.py` records whether a task appended to a file or overwrote it.
+- `sqlite_wal.py` handles SQLite databases that have a write-ahead log.
+- `saved.py` saves the files in a checkpoint and restores them.
+
+These modules deal with files that are written outside the job's folder:
+
+- `outside_writes.py` is their entry point, and warns about files that stay on another machine.
+- `private.py` explains how files in a sandbox's /tmp and home are returned, and sends them.
+- `leftovers.py` receives those files in the script's process.
+- `tmp_hooks.py` records which task has created or removed each of those files.
+
+These modules explain why a job can't see a file:
+
+- `unsent_hooks.py` and `unsent_messages.py` cover files that were not sent with the job.
+- `sandbox_hooks.py` and `sandbox_messages.py` cover paths and hosts that the sandbox blocks.
 """

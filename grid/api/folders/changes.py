@@ -1,12 +1,19 @@
-"""Changes of files, as they travel from the process that made them to one that asked for its work.
+"""Describes changes to files, and applies them to another process's copy of the job's folder.
 
-Rules this file keeps:
+Each process of a job has its own copy of the folder. A task's changes are sent to its caller with
+the result, and a caller's changes are sent to workers with its calls (see `folder.py`). Both
+directions use the `Change` records that are defined here.
 
-- names are relative to the folder that both processes have a copy of, and never lead out of it;
-- what is left is what one process had left that did the same one after the other: of two that wrote
-  a file anew the later one counts, in the order of the calls, whatever order they arrive in; what
-  was appended stands in that order, too;
-- where that can't be had (two changed the same file in place) it is an error, never a loss.
+Tasks run in parallel and their results arrive in any order, but the caller's folder should end up
+as if the tasks had run one after another. `Arrivals` merges their changes by these rules:
+
+- If two tasks overwrite the same file, the version of the task that was called later wins.
+- If several tasks append to a file, their bytes appear in the order of the calls.
+- If two tasks change the same file in place, their changes can't be merged. This raises an error,
+  so that no update is lost silently.
+
+Changes come from other machines, so their names are checked. A name is relative to the job's folder
+and must not lead out of it.
 """
 
 from __future__ import annotations
@@ -30,29 +37,47 @@ from grid.api.errors import GridError
 from grid.api.folders import sqlite_wal
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
-"""A file written anew, added to at its end, or changed in place; a folder made; a symbolic link;
-something removed; a file that is fetched when a task can't do without it.
+"""The kinds of change within the job's folder. Their numbers are pickled, so keep the order.
+
+- WHOLE: a file was created or overwritten.
+- APPENDED: bytes were added to the end of a file.
+- EDIT: a file was changed in place, so its new contents depend on its old ones.
+- FOLDER: a folder was created, or its mode was changed.
+- LINK: a symbolic link was created.
+- REMOVED: a file, link or folder was removed.
+- DEFERRED: a file whose contents are in a blob, which is downloaded only if a task needs it.
 """
 PRINTED: Final = -1
-"""No file, so it has no name: what the task wrote to its stdout, as bytes, or as text if that names
-the job's folder. A lot of it is AWAY where an error brings it along.
+"""The kind of a nameless change that carries a task's standard output.
+
+The data is bytes, or text if the output mentions the job's folder. When a task fails, a large
+output is stored as a blob and sent as a DEFERRED change instead.
 """
 OUTSIDE: Final = -2
-"""A folder outside the job's to which the task wrote, and the name of its peer: see
-`outside.py`.
+"""The kind of a change that carries a warning for the user (see `outside_writes.py`).
+
+Usually `name` is a folder outside the job's folder to which a task wrote, and `data` is the name of
+the task's peer. If `data` is empty, `name` is the text of the warning.
 """
 LEFTOVER: Final = -3
-"""The end of a file in a sandbox's /tmp or home; `before` is its `private.Version`, or b"" if the
-task has removed it.
+"""The kind of a change to a file in a sandbox's /tmp or home (see `private.py`).
+
+`data` holds the last bytes of the file, which may be all of them. `before` holds the file's
+`private.Version` as JSON, or b"" if the task has removed the file.
 """
 MAP_BYTES: Final = 64 << 10
-"""Contents from this size on are mapped, not read."""
+"""The size from which a file's contents are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
-"""Files that are mapped at one time. Each mapping holds a descriptor, so further files are read."""
+"""The most files that are mapped at once. Each mapping holds a descriptor, so further files are
+read instead.
+"""
 INPUT_BYTES_COPIED: Final = 64 << 20
-"""Of a job's input files each process has so much as copies of its own, the rest as links."""
+"""The total size of the job's input files that each process copies. The rest stay links."""
 STEP_NS: Final = 1_000
-"""Between files made one after the other. The kernel's clock is coarser than that."""
+"""The least difference between the modification times of files that are applied in sequence.
+
+The kernel's clock is too coarse to keep such files in order by itself.
+"""
 CACHE_FOLDER: Final = "__pycache__"
 _FLAGS: Final = {
     WHOLE: os.O_WRONLY | os.O_TRUNC,
@@ -61,11 +86,11 @@ _FLAGS: Final = {
 }
 
 Key: TypeAlias = tuple[int, int]
-"""Orders tasks as their calls are ordered: number of the call, index in it."""
+"""A task's position in the order of calls: the call's number, and the task's index in the call."""
 
 
 class State(NamedTuple):
-    """What changes when a file or link does; of a folder its mode alone."""
+    """The metadata that is compared to detect a change. Only the mode is recorded for a folder."""
 
     mode: int
     size: int = 0
@@ -74,36 +99,39 @@ class State(NamedTuple):
 
     @property
     def is_folder(self) -> bool:
-        """Whether this is a folder's."""
         return stat.S_ISDIR(self.mode)
 
     @property
     def denies_owner(self) -> bool:
-        """Whether this is a folder's whose owner may not list, enter or change it."""
+        """True for a folder whose owner lacks permission to list, enter or change it."""
         return self.is_folder and self.mode & stat.S_IRWXU != stat.S_IRWXU
 
     @property
     def is_link(self) -> bool:
-        """Whether this is a symbolic link's."""
         return stat.S_ISLNK(self.mode)
 
 
 class Change(NamedTuple):
-    """One file, link or folder that is not as it was."""
+    """A change to one file, link or folder.
+
+    This class is pickled with results and in checkpoints, so its name and fields must not change.
+    """
 
     name: str
     kind: int
     mode: int = 0
     data: Any = b""
-    """A file's content or what was appended; a link's target; AWAY: a blob's hex name and size."""
+    """The file's contents, the appended bytes, or the link's target. A DEFERRED change holds the
+    hex hash and the size of a blob.
+    """
     before: bytes = b""
-    """EDIT: digest of what the file held before; b"": there was none."""
+    """The digest of the contents that an EDIT started from, or b"" if the file didn't exist."""
     time_ns: int = 0
-    """When a file was changed last, if its maker has set that; 0: now."""
+    """The modification time if it was set explicitly. With 0, the file gets the current time."""
 
 
 def size_of(changes: Iterable[Change]) -> int:
-    """Bytes that these changes bring along."""
+    """Return the total number of data bytes in these changes."""
     return sum(
         len(change.data) if isinstance(change.data, str) else memoryview(change.data).nbytes
         for change in changes
@@ -111,11 +139,14 @@ def size_of(changes: Iterable[Change]) -> int:
     )
 
 
-# ---- looking -------------------------------------------------------------------------------------
+# ---- reading files ----
 
 
 def state_of(path: str) -> State | None:
-    """Return the state of a file, link or folder; None if there is none."""
+    """Return the state of the file, link or folder at `path`, or None if there is none.
+
+    Special files, and SQLite's auxiliary files that hold no data, are treated as absent.
+    """
     try:
         found = os.lstat(path)
     except OSError:
@@ -130,10 +161,11 @@ def state_of(path: str) -> State | None:
 
 
 def explicit_mtime_ns(path: str, since_ns: int) -> int:
-    """When a file was changed last, if that was set, as `shutil.copy2` does; 0: it was written, and
-    that is when.
+    """Return a file's modification time if a program has set it explicitly, and 0 otherwise.
 
-    `since_ns`: the file was made later than this (see `now_ns`).
+    `shutil.copy2` is an example of such a program. The file must have been written after
+    `since_ns`, a value of `now_ns`. A modification time before that, or after the inode's last
+    change, can't have come from a plain write.
     """
     found = os.lstat(path)
     return (
@@ -144,17 +176,17 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
 
 
 def now_ns() -> int:
-    """Return the time that a file written now gets: the clock for files is a bit behind."""
+    """Return the timestamp that a file would get now. It lags slightly behind the precise clock."""
     return time.clock_gettime_ns(getattr(time, "CLOCK_REALTIME_COARSE", time.CLOCK_REALTIME))
 
 
 def scan(
     root: str, below: str = "", entering: Callable[[str], None] | None = None
 ) -> dict[str, State]:
-    """Return everything in the folder `below`, by its name relative to `root`.
+    """Return the state of everything in the subfolder `below`, by name relative to `root`.
 
-    A folder comes before its contents. `entering` is called with the name of each folder just
-    before that folder is listed.
+    Each folder precedes its contents, and `__pycache__` is skipped. `entering` is called with the
+    name of each folder just before that folder is listed.
     """
     found: dict[str, State] = {}
     left = [below]
@@ -174,8 +206,10 @@ def scan(
 
 
 def target_of(path: str, root: str, folder: int | None = None) -> str:
-    """Return a symbolic link's target, as a relative path if it is below `root`. folder: its own,
-    open.
+    """Return the target of the symbolic link at `path`.
+
+    A target below `root` is made relative, so that it is valid in every copy of the job's folder.
+    `folder` may be an open descriptor of the link's parent folder.
     """
     target = os.readlink(path if folder is None else os.path.basename(path), dir_fd=folder)
     return (
@@ -186,7 +220,7 @@ def target_of(path: str, root: str, folder: int | None = None) -> str:
 
 
 def _opened(path: str) -> BufferedReader:
-    """Open a file of the job's for reading, whatever mode the job has given it."""
+    """Open a file for reading, even if the job has removed the file's read permission."""
     try:
         return open(path, "rb")
     except PermissionError:
@@ -202,7 +236,11 @@ _maps: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
 
 def read(path: str, start: int = 0) -> Any:
-    """A file's contents from `start` on. They stay what they are when the file is removed."""
+    """Return a file's contents from offset `start`, as bytes or as a `pickle.PickleBuffer`.
+
+    The result stays valid if the file is removed. A large file is memory-mapped, however, so the
+    result changes if the file is overwritten in place.
+    """
     with _opened(path) as file:
         size = os.fstat(file.fileno()).st_size
         if size - start < MAP_BYTES:
@@ -217,7 +255,7 @@ def read(path: str, start: int = 0) -> Any:
 
 
 def digest(path: str) -> bytes:
-    """Names what a file holds; b"": there is none."""
+    """Return a 32-byte hash of a file's contents, or b"" if the file doesn't exist."""
     try:
         with _opened(path) as file:
             return hashlib.file_digest(file, "blake2b").digest()[:32]
@@ -229,15 +267,19 @@ def digest(path: str) -> bytes:
 
 
 def copy_all(base_snapshot: str, root: str) -> None:
-    """Copy a job's folders, and small input files that they link to. Raises OSError."""
-    # with all its compressors: where tasks work in the user's own folder nothing is copied
+    """Copy the base snapshot, which holds the job's submitted files, into `root`.
+
+    Links to the job's input files are replaced with writable copies, until the copies would exceed
+    `INPUT_BYTES_COPIED`. Raises OSError.
+    """
+    # shutil loads all compression modules, and a run in the user's own folder never needs it.
     import shutil
 
     shutil.copytree(base_snapshot, root, symlinks=True, dirs_exist_ok=True)
     room = INPUT_BYTES_COPIED
     for name, state in sorted(scan(root).items()):
         path = os.path.join(root, name)
-        # a helper fetches inputs later
+        # The link may dangle, because other machines download input files later.
         if state.is_link and os.path.isabs(os.readlink(path)) and os.path.exists(path):
             room -= os.stat(path).st_size
             if room < 0:
@@ -246,7 +288,11 @@ def copy_all(base_snapshot: str, root: str) -> None:
 
 
 def copy(source: str, path: str, linked: bool) -> None:
-    """Copy a file with mode and time. `linked`: a link stays one; else the copy is writable."""
+    """Copy `source` to `path`, with its mode and modification time.
+
+    If `source` is a link and `linked` is true, the link itself is copied. If `linked` is false, the
+    link's target is copied and the copy is made writable.
+    """
     import shutil
 
     remove(path)
@@ -255,11 +301,14 @@ def copy(source: str, path: str, linked: bool) -> None:
         os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
 
 
-# ---- making --------------------------------------------------------------------------------------
+# ---- applying changes ----
 
 
 def path_of(root: str, name: str) -> str:
-    """The path of a name from elsewhere. Raises GridError: it leads out of the folder."""
+    """Return the path below `root` for a name that came from another process.
+
+    Raises GridError if the name leads out of `root`, either directly or through a link.
+    """
     path = os.path.join(root, name)
     if (
         not name
@@ -292,7 +341,7 @@ def is_behind_link(root: str, name: str) -> bool:
 
 
 def make(root: str, change: Change) -> None:
-    """Change this folder alike. Raises GridError, OSError."""
+    """Apply one change to the folder `root`. Raises GridError or OSError."""
     path = path_of(root, change.name)
     if change.kind == REMOVED:
         if not sqlite_wal.empty(path):
@@ -304,7 +353,7 @@ def make(root: str, change: Change) -> None:
         if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
-        # A chmod has the folder scanned again.
+        # Avoid a needless chmod, because its event causes the folder to be scanned again.
         if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
             os.chmod(path, stat.S_IMODE(change.mode))
     elif change.kind in (LINK, DEFERRED):
@@ -329,7 +378,11 @@ _made_ns = 0
 
 
 def _keep_order(path: str, time_ns: int) -> None:
-    """Set a file's time of change. Without one, it is later than the file made before."""
+    """Set a file's modification time to `time_ns`.
+
+    If `time_ns` is 0, ensure instead that the file is newer than the previous file that got no
+    explicit time. A script that sorts files by time then sees the order in which they were applied.
+    """
     global _made_ns
     if not time_ns:
         noted = os.stat(path).st_mtime_ns
@@ -341,7 +394,7 @@ def _keep_order(path: str, time_ns: int) -> None:
 
 
 def remove(path: str) -> None:
-    """Remove a file, a link or a folder with all in it, if it is there."""
+    """Remove the file, link or whole folder at `path`, if it exists."""
     with contextlib.suppress(FileNotFoundError, NotADirectoryError):
         if os.path.isdir(path) and not os.path.islink(path):
             import shutil
@@ -352,32 +405,45 @@ def remove(path: str) -> None:
 
 
 class Arrivals:
-    """Makes a folder what the tasks' changes of it together leave, whatever order they come in."""
+    """Merges the changes of many tasks into one folder, as if the tasks had run in call order.
+
+    For each file, it remembers which tasks contributed the current contents and how many bytes each
+    one added. A change that arrives late can then be inserted at the right offset, or be dropped if
+    a later task has already overwritten the file.
+    """
 
     def __init__(self, root: str, below: str = "") -> None:
-        """`below`: this folder's name in the tasks' folder, if that is one above it."""
+        """Apply changes to the folder `root`.
+
+        If `root` corresponds to a subfolder of the tasks' folder, `below` is that subfolder's name.
+        """
         self._root = root
         self._warned = False
         self.made: dict[str, State | None] = {}
-        """What arrived, as it was then."""
+        """The state of each name right after a task's change was applied to it."""
         self.lock = threading.Lock()
-        """Held while files are being made."""
+        """The lock that is held while changes are being applied."""
         self._below = below and f"{below}/"
         self._pieces: dict[str, list[tuple[Key, int, int]]] = {}
-        """Of each file: what it is made of: whose piece, of what kind, how long."""
+        """The pieces of each file in call order, as (task's key, kind of change, length in
+        bytes).
+        """
 
     def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
-        """Take in what one task left. Raises GridError.
+        """Apply the changes of the task at position `key`.
 
-        With `keep_links`, a link to a folder stands for a folder that the task has made. This is
-        for the user's own folder, whose links the task has never seen.
+        With `keep_links`, an existing link to a folder is not replaced by a folder that the task
+        has created. This protects links in the user's own folder, which the task has never seen.
+        Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
         try:
-            with self.lock:  # results are read by several threads
+            # Several threads may read results at once.
+            with self.lock:
                 for change in changes:
                     if not change.name.startswith(self._below):
                         raise GridError(
-                            f"a task left a file outside the folder where this process works: {change.name!r}"
+                            "a task left a file outside the folder where this process works: "
+                            f"{change.name!r}"
                         )
                     name = change.name.removeprefix(self._below)
                     path = os.path.join(self._root, name)
@@ -396,7 +462,10 @@ class Arrivals:
             raise GridError(f"a task's file can't be written: {error}") from error
 
     def forget(self) -> None:
-        """No call is under way: all that arrives from now on comes after what is here."""
+        """Drop the merge history, so that later changes are applied on top of the current files.
+
+        Call this only while no call is in progress.
+        """
         with self.lock:
             self._pieces.clear()
             self.made.clear()
@@ -412,10 +481,12 @@ class Arrivals:
         if change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later):
             self._check(change)
         if any(kind != APPENDED for _, kind, _ in later):
-            return  # a later call wrote it anew
+            # A later task has already replaced or removed the file.
+            return
         length = memoryview(change.data).nbytes if change.kind <= EDIT else 0
         tail = sum(piece[2] for piece in later)
         path = os.path.join(self._root, change.name)
+        # If later tasks have appended bytes, cut those off, apply this change, and put them back.
         if tail and change.kind <= EDIT and os.path.isfile(path):
             size = os.path.getsize(path)
             with open(path_of(self._root, change.name), "r+b") as file:
@@ -431,13 +502,13 @@ class Arrivals:
             del pieces[:at]
             at = 0
         elif at and pieces[at - 1][1] == APPENDED and pieces[at - 1][0] == (key[0], key[1] - 1):
-            # nothing can come between the two
+            # No task can fall between two consecutive tasks, so one piece can represent both.
             pieces[at - 1] = key, APPENDED, pieces[at - 1][2] + length
             return
         pieces.insert(at, (key, change.kind, length))
 
     def _warn_overwritten(self, name: str) -> None:
-        """Two tasks of one call wrote the same file, and neither saw the other's."""
+        """Warn, only once, that several tasks wrote a file without seeing each other's version."""
         if not self._warned:
             name = os.path.relpath(os.path.join(self._root, name))
             print(
@@ -447,10 +518,11 @@ class Arrivals:
         self._warned = True
 
     def _check(self, change: Change) -> None:
-        """Raises GridError if the file isn't what the task found: another one has changed it.
+        """Raise GridError if the file has changed since the version that this EDIT started from.
 
-        Where there was none, both may have made the same: a cache, say. To a file that was there,
-        both have added something.
+        Two tasks that create the same new file with identical contents, such as a cache, only cause
+        a warning. If the file existed before, even identical contents are a conflict: each task has
+        added something, and one of the additions would be lost.
         """
         path = path_of(self._root, change.name)
         now = digest(path) if state_of(path) else b""
@@ -461,6 +533,7 @@ class Arrivals:
         else:
             name = os.path.relpath(os.path.join(self._root, change.name))
             raise GridError(
-                f"tasks that ran side by side changed {name!r} in place, and only one of them would count: "
+                f"tasks that ran side by side changed {name!r} in place, "
+                "and only one of them would count: "
                 "return what each has to add, and write the file in the script"
             )

@@ -1,12 +1,36 @@
-"""The job's folder in each of its processes: what tasks find there, and what they leave.
+"""Makes a job's script and tasks seem to share one working folder, although each has its own copy.
 
-Every process of a submitted job works in its own copy of the folders that were sent. (With
-`python job.py` all work in the user's, and nothing here happens.) Rules:
+The problem. Ordinary scripts pass data through files. The script writes `config.json` and expects
+its tasks to read it, and tasks write `out/7.csv` and expect the script to find it. But tasks run on
+machines that share no disk. A task may also run twice, and then only one of its runs may leave a
+trace.
 
-- what a task changes is taken out when it ends and travels with its result. The next task finds the
-  folder as its caller had it;
-- what the caller has changed by the time of a call travels with the function (`sent.py`);
-- a file that a task leaves open stays where it is, and only what the task has added is taken.
+The approach. The files that were submitted with the job form the base snapshot. Every process of
+the job starts with its own copy of that snapshot. Changes to files then follow the calls and their
+results:
+
+1. When a process makes a call, it stores its recent changes as a layer, which is a blob with a list
+   of changes (`layers.py`). The call names all of the caller's layers so far.
+2. Before a worker runs the call's tasks, it applies these layers to its copy (`Folder.enter`).
+3. After a task, the worker collects the task's changes and undoes them (`Folder.take`). The changes
+   are sent with the task's result, so they are discarded if the result is.
+4. When the result reaches the caller, the caller applies the changes (`arrive`). It merges them in
+   the order of the calls, whatever the order of arrival (`changes.Arrivals`).
+
+The invariant. At the start of each task,
+
+    the worker's copy = the base snapshot + the caller's layers at the time of the call
+
+A task therefore doesn't depend on which tasks its worker has run before. The exception is a file
+that a task leaves open for writing, such as a log. That file is not reset, because later tasks may
+write through the same descriptor. Each result then includes only the bytes that its task added.
+
+An example. The script writes `config.json` and maps a function over two items. Both tasks read
+`config.json` from the layer, and each appends a line to `log.txt`. Neither task sees the other's
+line. The result of task 1 arrives first, so its line is written first. The line of task 0 is then
+inserted before it, which gives the same file as a plain loop would.
+
+Under `python job.py`, all processes work in the user's real folder, and nothing is synchronized.
 """
 
 from __future__ import annotations
@@ -39,6 +63,7 @@ from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replac
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
+"""The number of files that the warning about removed files lists by name."""
 _DATABASES: Final = (
     b"SQLite format 3\0",
     b"\x89HDF\r\n\x1a\n",
@@ -46,59 +71,82 @@ _DATABASES: Final = (
     b"\xcf\x9a\x57\x13",
     *sqlite_wal.LOG_STARTS,
 )
-"""How files begin that programs add to in place: SQLite, HDF5, GDBM, SQLite's log."""
+"""The first bytes of file formats that are updated in place: SQLite, HDF5, GDBM and SQLite's
+write-ahead log.
+"""
 
 
 class Folder:
-    """This process's own copy of the job's folders, as tasks find, change and leave it."""
+    """Prepares this process's copy of the job's folder for tasks, and collects their changes.
+
+    In this class, a name is a path relative to the root of the copy.
+    """
 
     def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
-        """Make the copy of `picture`, below `root`. Raises OSError."""
+        """Copy `base_snapshot` into the folder `root`. Raises OSError."""
         self.copy = LocalCopy(root, base_snapshot, worker)
         self.sent = LayerBuilder(self.copy)
+        """The builder of the layers that are sent with this process's own calls."""
         self._base = dict(self.copy.first)
-        """As a task finds it."""
+        """The state that each file must have at the start of a task, by name."""
         self._layers: Layers = ()
-        """What makes the picture that."""
+        """The caller's layers that are currently applied on top of the base snapshot."""
         self._layered: dict[str, list[Change]] = {}
-        """Their changes, by name. Each describes the whole file, so only the last one counts."""
+        """The changes in the applied layers, by name. Each change describes the whole file, so only
+        the last one in a list is in effect.
+        """
         self._layer_names: list[list[str]] = []
-        """The names of each layer's changes, by which the layer can be taken off again."""
+        """The names that each applied layer changes. They are needed to undo the layer."""
         self._left_open: set[str] = set()
-        """The files that tasks have left open, and their folders."""
+        """The names of the files that tasks have left open, and of their parent folders."""
         self._deferred: dict[str, tuple[str, int]] = {}
-        """Blobs of the files that are not laid out yet."""
+        """The hash and size of the blob of each large file that hasn't been downloaded yet."""
         self._digests: dict[str, bytes] = {}
-        """What files that stay open held when a task ended."""
+        """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}
-        """By real path: the files that the task has handed to `grid.store`, as they were then."""
+        """The state of each file at the time when the task passed it to `grid.store`, by real
+        path.
+        """
         self._logs: dict[str, None] = {}
-        """Paths of the caller's write-ahead logs."""
+        """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
 
     # ---- tasks -----------------------------------------------------------------------------------
 
     def touched(self) -> bool:
-        """Whether something here may have changed since `take`, or was written elsewhere."""
+        """Return True if a task may have changed a file since the last `take`.
+
+        A pending report about a write outside the job's folder also counts.
+        """
         return (
             self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
         )
 
     def stored(self, path: str) -> None:
-        """The task has stored this file: if it is new and stays as it is, it doesn't travel."""
+        """Record that the running task has passed the file at `path` to `grid.store`.
+
+        If the file is new and doesn't change afterwards, it is left out of the task's result.
+        """
         path = os.path.realpath(path)
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored[path] = changes.state_of(path)
 
     def take(self) -> list[Change]:
-        """Take out what was changed: the folder is then as it was before."""
+        """Return the changes since the last `take`, and undo them in this copy.
+
+        Files that are still open for writing are reported, but not reset. The changes are in an
+        order in which they can be applied: first removals, then folders and links, then files by
+        modification time, and last the folder modes that deny access to the owner.
+        """
         self.copy.poll()
         events, self.copy.since_task = self.copy.since_task, {}
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
         if not changed:
             return []
-        # a folder gets a mode that shuts its owner out only after its files
+        # A task may have removed its own permissions on a folder. Restore them so that the folder
+        # can be read, and send the restrictive mode last, after the folder's files. The loop
+        # repeats because such a folder may contain another one.
         closing: dict[str, Change] = {}
         while denied := {
             name: state
@@ -111,6 +159,7 @@ class Folder:
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         opens.complete()
         held = open_inodes(self.copy.root)
+        # Without inotify, only Python's own record shows which files were read before a write.
         if not self.copy.watch.active:
             events = events | {
                 name: watcher.READ_FIRST
@@ -160,13 +209,17 @@ class Folder:
         self._base.update(kept)
         self._left_open.update(kept)
         self._restore(name for name in changed if name not in kept)
+        # The old contents are back on disk, so files that seem edited can be compared with them.
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
         self._settle()
         return [*gone, *found, *reversed(closing.values())]
 
     def _open_file_change(self, name: str, state: State, old: State | None) -> Change:
-        """Return what a task has done to a file that is still open. The file stays as it is."""
+        """Return the task's change to a file that is still open, and leave the file untouched.
+
+        The task is assumed to have appended, unless the file is a database or has shrunk.
+        """
         path = self.copy.path(name)
         data = changes.read(path)
         if not _is_database(data) and (old is None or old.size <= state.size):
@@ -180,12 +233,18 @@ class Folder:
         return Change(name, EDIT, state.mode, data, before)
 
     def _compared(self, change: Change, sure: bool) -> Change:
-        """Compare with the restored file. `sure`: the task is known to have changed it in place."""
+        """Refine an EDIT change by comparing its data with the file's restored contents.
+
+        `sure` means that the task is known to have changed the file in place. Otherwise the change
+        may turn out to be an append or a complete rewrite. A change that remains an EDIT gets the
+        digest of the old contents, with which the caller detects conflicts.
+        """
         path = self.copy.path(change.name)
         if not os.path.isfile(path):
             return change
         before, data = memoryview(changes.read(path)), memoryview(change.data)
-        # for reading, too: so it may have been emptied
+        # A file that was opened with "a+" is classified as an EDIT, because the task may have
+        # emptied it. It counts as appended to if its old contents are intact.
         appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
         if (
             (appended or not sure)
@@ -198,11 +257,11 @@ class Folder:
         return change._replace(before=changes.digest(path))
 
     def _restore(self, names: Iterable[str]) -> None:
-        """Make these again what a task finds."""
+        """Reset the files and folders with these names to their state at the start of a task."""
         names = sorted(names)
         for name in reversed(names):
             is_folder = name in self._base and self._base[name].is_folder
-            # There it would be another file.
+            # If a link has replaced a parent folder, the path leads to an unrelated file.
             if not is_folder and not changes.is_behind_link(self.copy.root, name):
                 changes.remove(self.copy.path(name))
         for name in names:
@@ -210,6 +269,7 @@ class Folder:
                 self._recreate(name)
 
     def _recreate(self, name: str) -> None:
+        """Recreate a file or folder from the last layer that has it, or from the base snapshot."""
         path, source = self.copy.path(name), os.path.join(self.copy.base_snapshot, name)
         if history := self._layered.get(name):
             if history[-1].kind != FOLDER:
@@ -225,7 +285,7 @@ class Folder:
         self._adopt(name)
 
     def _adopt(self, name: str) -> None:
-        """Take a file or folder, as it is on the disk, for what tasks find."""
+        """Accept the current state of a file or folder as the state that tasks start with."""
         if (state := changes.state_of(self.copy.path(name))) is None:
             self._base.pop(name, None)
         else:
@@ -234,19 +294,23 @@ class Folder:
                 self.copy.watch.follow([name])
 
     def removed(self) -> list[str]:
-        """What was there at first and is not any more; of a folder its own name alone."""
+        """Return the paths that the base snapshot has and this copy lacks.
+
+        A removed folder is listed without its contents.
+        """
         gone = {name: None for name in self.copy.first if not os.path.lexists(self.copy.path(name))}
         return [self.copy.path(name) for name in gone if os.path.dirname(name) not in gone]
 
     def enter(self, layers: Layers) -> None:
-        """Make this folder what a caller's was. Raises GridError, OSError.
+        """Make this copy match the folder of the caller that has sent `layers`.
 
-        The layers that both have in common stay, so the work grows with the difference alone.
+        Layers that are already applied stay in place, so the cost depends only on the difference.
+        Raises GridError or OSError if a layer can't be fetched or applied.
         """
         if layers == self._layers:
             return
         self.copy.poll()
-        # Imports may have written these.
+        # Imports may have written files since the last task. Keep those files.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
         common = 0
@@ -260,13 +324,14 @@ class Folder:
             self._apply_layer(Ref[list[Change]](*layer[:2]).get())
             self._layers = *self._layers, layer
         self._layers = layers
-        for name in self._left_open:  # A layer may have removed the folder around one.
+        # A layer may have removed the folder that contained an open file.
+        for name in self._left_open:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
         self._settle()
 
     def _undo_layers(self, staying: int) -> None:
-        """Undo all but the first `staying` layers, and any layer that was put on only in part."""
+        """Undo all layers after the first `staying`, including one that was only partly applied."""
         names = [name for layer in self._layer_names[staying:] for name in layer]
         self._layers, self._layer_names = self._layers[:staying], self._layer_names[:staying]
         for name in names:
@@ -279,7 +344,8 @@ class Folder:
                 del self._layered[name]
                 first = self.copy.first.get(name)
                 kind = REMOVED if first is None else FOLDER if first.is_folder else WHOLE
-            # `_restore` removes all but folders, and then lays out those names that are in `_base`.
+            # `_restore` needs only the type of each name, so a placeholder state is enough. It
+            # removes everything except folders, and recreates the names that are in `_base`.
             self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
             if kind == REMOVED:
                 del self._base[name]
@@ -294,7 +360,7 @@ class Folder:
         for change in layer:
             changes.make(self.copy.root, change)
         for change in layer:
-            # A link may have taken its folder's place.
+            # Don't examine the path of a removed name, because a link may have replaced its folder.
             if self._layered[change.name][-1].kind == REMOVED:
                 self._base.pop(change.name, None)
             else:
@@ -302,7 +368,7 @@ class Folder:
             self._index_special_file(change.name)
 
     def _index_special_file(self, name: str) -> None:
-        """Bring the tables of special files up to date with the last change of this name."""
+        """Update the tables of deferred files, databases and logs after a layer changed `name`."""
         change = self._layered[name][-1] if name in self._layered else Change(name, REMOVED)
         path = self.copy.path(name)
         self._deferred.pop(name, None)
@@ -317,15 +383,19 @@ class Folder:
             self._logs[path] = None
 
     def _settle(self) -> None:
+        """Treat the current contents of the copy as the starting point for the next task."""
         self._locks.close()
         sqlite_wal.lock(self._logs, self._locks)
         self.copy.settle()
         self.sent.begin(self._base, self._layers)
 
-    # ---- large files that the caller has made ----------------------------------------------------
+    # ---- deferred files: large files of the caller that are downloaded on demand ----
 
     def fetching(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call`: if it fails because a file is away, fetch that and call again."""
+        """Wrap `call` so that it is retried after downloading any deferred file that it needs.
+
+        A deferred file is represented by a dangling link, so a task that opens the file fails.
+        """
         return self._retrying(call) if self._deferred else call
 
     def _retrying(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -337,18 +407,23 @@ class Folder:
                     names = self._deferred_names(getattr(error, "filename", None))
                     if not names:
                         raise
-                self.take()  # all of it is this call's: the folder is looked at after each task
+                # Discard the failed attempt's changes. No other task's changes are among them,
+                # because the folder is checked after every task while files are deferred.
+                self.take()
                 self._fetch(names)
 
         return again
 
     @property
     def has_deferred_files(self) -> bool:
-        """Whether something is away."""
+        """True if some of the caller's files haven't been downloaded yet."""
         return bool(self._deferred)
 
     def _deferred_names(self, path: Any) -> list[str]:
-        """Return the missing file if it is away, or all such files if `path` is unknown."""
+        """Return the deferred files to download after an error about `path`.
+
+        If the error doesn't name a path, any deferred file may have caused it, so all are returned.
+        """
         if not isinstance(path, str | bytes):
             return list(self._deferred)
         name = os.path.relpath(os.fsdecode(path) or ".", self.copy.root)
@@ -364,14 +439,21 @@ class Folder:
 
 
 def _classify(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
-    """Return how a file was changed and from where on it is new. `read`: it was read first."""
+    """Return the kind of change that a task made to a file, and the offset of the bytes to send.
+
+    `state` and `old` are the file's states after and before the task. `read` means that the task
+    read the file before writing it, so the new contents may depend on the old ones. The flags with
+    which the task opened the file decide if they are known. Otherwise the kind is inferred from the
+    inode and the file's format.
+    """
     first, together = opens.opened.get(path, (0, 0))
     if (
         first & os.O_APPEND
         and old is not None
         and (old.inode != state.inode or (first & opens.WAS_EMPTY and old.size))
     ):
-        together |= os.O_TRUNC  # the task has replaced or emptied the file before it appended
+        # The task has replaced or emptied the file before appending to it.
+        together |= os.O_TRUNC
     if first:
         if together & os.O_TRUNC and not (old is None and not first & os.O_CREAT):
             return EDIT if read and old is not None else WHOLE, 0
@@ -390,24 +472,25 @@ def _is_database(data: Any) -> bool:
 
 
 def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:
-    """Whether a file belongs to a database of `dbm.dumb`, which `shelve` may use."""
+    """Return True if a file belongs to a database of `dbm.dumb`, which `shelve` may use."""
     stem, ending = os.path.splitext(name)
     return (
         ending in (".dat", ".dir", ".bak") and f"{stem}.dat" in changed and f"{stem}.dir" in changed
     )
 
 
-# ---- this process's ------------------------------------------------------------------------------
+# ---- the folder of this process ----
 
 current: Folder | None = None
-"""None: it works in the user's own folder."""
+"""This process's copy of the job's folder, or None if the process works in the user's folder."""
 _user_folder: changes.Arrivals | None = None
+"""Applies tasks' changes to the user's own folder in a process that has called `grid.connect`."""
 calls = itertools.count()
-"""Numbers this process's calls, so that what their tasks leave can be ordered as they are."""
+"""The counter that numbers this process's calls. Tasks' changes are merged in this order."""
 
 
 def begin(root: str, base_snapshot: str, worker: bool) -> None:
-    """Give this process its own copy of the job's folders. Raises OSError."""
+    """Give this process its own copy of the job's folder. Raises OSError."""
     global current
     current = Folder(root, base_snapshot, worker)
     if not worker:
@@ -415,7 +498,10 @@ def begin(root: str, base_snapshot: str, worker: bool) -> None:
 
 
 def report_removed(beside: str) -> None:
-    """At the script's end, tell which files it has removed only from the job's copy."""
+    """Warn that the files which the script has removed still exist in the user's folder.
+
+    This runs when the script ends. Paths are shown relative to the folder `beside`.
+    """
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
         more = (
@@ -429,19 +515,26 @@ def report_removed(beside: str) -> None:
 
 
 def _after_truncate(call: patches.Call) -> None:
-    """Open and close the file, because a script's watch notices only writes that end in a close."""
+    """Open and close a truncated file, because the script's watch notices a write only on close."""
     if call.error is None and (path := call.path()):
         os.close(os.open(path, os.O_WRONLY))
 
 
 def begin_in_user_folder(root: str, name: str) -> None:
-    """Work in the user's own folder, which has this name in the job's folders."""
+    """Apply tasks' changes directly to the user's folder `root`, as `grid.connect` does.
+
+    `name` is the relative path that this folder has within the workers' copies.
+    """
     global _user_folder
     _user_folder = changes.Arrivals(root, name)
 
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
-    """A task's result has arrived: put the files that it left in place. Raises GridError."""
+    """Apply the file changes that have arrived with a task's result.
+
+    `key` is the task's position in the order of calls. Raises GridError if a file can't be written
+    or if two tasks' changes conflict.
+    """
     found = outside_writes.current.arrive(found, key[0])
     if current is not None and found:
         current.copy.arrivals.make(found, key)
@@ -451,7 +544,10 @@ def arrive(found: Sequence[Change], key: changes.Key) -> None:
 
 
 class _Aspect:
-    """See `grid.api.session.process_state`."""
+    """Presents the folder as one kind of process state that is sent with each function.
+
+    The methods implement `grid.api.session.process_state.Aspect`.
+    """
 
     name = "folder"
 

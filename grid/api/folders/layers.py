@@ -1,14 +1,20 @@
-"""What a calling process has changed in its folder, as layers that travel with its calls.
+"""Packs the changes that a caller has made to its folder, so that its tasks see the same files.
 
-Each layer is a blob with the changes since the one before. The same script makes the same layers
-each time. A file that the process still writes is not finished, so it is left out. One that is open
-for reading and writing is a database or a memory map: tasks find it as it is on the disk.
+Every process of a job starts with a copy of the submitted files, called the base snapshot. Before
+each call, the caller stores its changes since the previous call as a blob, called a layer. The call
+names all layers so far, and a worker applies them in order (`folder.py`). A script that runs again
+must produce the same layers for the files that it wrote itself, because a restarted job has to
+recognize its earlier calls.
 
-A script may make a call after each of a million files, so a call must not cost time in proportion
-to the folder. When there are too many layers, only the newest ones are merged, as in a
-log-structured merge tree: the merge begins at the first layer that is no larger than all later ones
-together. So large layers are seldom sent again, and the workers that have laid them out can keep
-them.
+A file that is open for writing only is unfinished, so it is left out. A file that is open for both
+reading and writing is assumed to be a database or a memory map. It is sent with the contents that
+it has on disk.
+
+A script may make a call after writing each of a million files, so the cost of a call must not grow
+with the size of the folder. When there are too many layers, only the newest ones are merged, as in
+a log-structured merge tree. The merge starts at the first layer that has no more names than all
+later layers together. Large layers are therefore seldom sent again, and workers that have applied
+them can keep them.
 """
 
 from __future__ import annotations
@@ -30,18 +36,26 @@ from grid.api.folders.local_copy import LocalCopy, open_inodes, removals
 from grid.api.pickling import serialize
 
 EAGER_BYTES_MAX: Final = 64 << 20
-"""Of the files that a caller has made, workers fetch more than this only once a task needs it."""
+"""The total size of the files that layers contain directly.
+
+Any further file is deferred: it is stored as a separate blob, which a worker downloads only when a
+task needs the file.
+"""
 LAYERS_MAX: Final = 32
-"""Then the newest layers are merged, because a new worker has to fetch them one by one."""
+"""The number of layers at which the newest ones are merged. A new worker fetches layers one by one,
+so there must not be many.
+"""
 SMALL_LAYER_NAMES: Final = 64
-"""A layer with no more names always joins a merge, which drops old versions of its files."""
+"""The number of names up to which a layer always joins a merge. Merging drops outdated versions of
+the layer's files.
+"""
 
 Layers: TypeAlias = tuple[tuple[str, int, int], ...]
-"""Blobs that make the picture what a caller's folder is: hex name, size, and what the caller itself
-had written by then.
+"""The layers that turn the base snapshot into a caller's folder, oldest first.
 
-The third names that whenever the script runs; files that came with results may come in another
-order.
+Each entry holds the blob's hex hash, the blob's size, and a fingerprint of all files that the
+caller itself had written by then. The blobs also contain files that arrived with results, so they
+depend on the order of arrival. The fingerprint is the same in every run of the script.
 """
 
 
@@ -50,41 +64,48 @@ class _Record:
     """The facts about one layer that are needed to merge it with others."""
 
     before: dict[str, State | None] = field(default_factory=dict)
-    """The state of each of its names in the layers below. None means that it did not exist."""
+    """The state that each of the layer's names had in the older layers, or None if it was
+    absent.
+    """
     eager_bytes: int = 0
     deferred: list[str] = field(default_factory=list)
-    """The blobs of the files that the layer only names."""
+    """The hex hashes of the blobs that hold the layer's deferred files."""
 
 
 class LayerBuilder:
-    """What has travelled of a process's own copy of the job's folders."""
+    """Turns the changes in this process's copy of the job's folder into layers."""
 
     def __init__(self, copy: LocalCopy) -> None:
         self._copy = copy
         self._lock = threading.RLock()
         self._shared: tuple[str, ...] = ()
-        """Files that were sent although they are open: only their state tells of a change."""
+        """The names of the files that are open for reading and writing. They may change without an
+        event, so their states are compared at each call.
+        """
         self._unsent: list[Change] = []
-        """Of the next layer, while it is being stored."""
+        """The changes of the next layer. They stay here until the layer has been stored."""
         self.begin(copy.first, ())
 
     def begin(self, states: dict[str, State], layers: Layers) -> None:
-        """The folder is like this now, which these layers make it."""
+        """Start again from a folder that consists of `layers` and whose files have `states`."""
         self._states, self._layers = states, layers
         self._owns_states = False
-        """The table is the caller's, and is copied before the first change."""
+        """False while `_states` is the dictionary passed to `begin`, which is copied on write."""
         self._records: list[_Record] = []
-        """One record for each layer that this process has added. These are the last layers."""
+        """One record for each layer that this process has added, at the end of `_layers`."""
         self._next = _Record()
         self._bytes = 0
         self._own: dict[str, int] = {}
         self._written = written(layers)
-        """What this process itself has changed, and all of it together."""
+        """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
 
     @property
     def own(self) -> dict[str, int]:
-        """A number for each file that the script itself has written. A script that resumes sets
-        them, since it has restored its tasks' files, too."""
+        """The fingerprint of each file that the script itself has written, by name.
+
+        A script that resumes from a checkpoint sets this property. It has just restored its tasks'
+        files as well, and those must not count as its own writes.
+        """
         return {name: number for name, number in self._own.items() if number}
 
     @own.setter
@@ -93,19 +114,21 @@ class LayerBuilder:
         self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
 
     def blobs(self) -> list[str]:
-        """Return the hex names of the blobs that the next call's tasks may need."""
+        """Return the hex hashes of the blobs that the next call's tasks may need."""
         return [
             *(layer[0] for layer in self._layers),
             *(blob for record in self._records for blob in record.deferred),
         ]
 
     def capture(self) -> Layers:
-        """What makes the picture this folder as it is now."""
-        with self._lock:  # several threads may make calls
+        """Store any new changes as a layer, and return all layers that make up the folder."""
+        # Several threads may make calls at once.
+        with self._lock:
             return self._capture()
 
     def _capture(self) -> Layers:
-        with self._copy.arrivals.lock:  # no file is half there
+        # The lock ensures that no file from a task's result is only partly written.
+        with self._copy.arrivals.lock:
             self._unsent = [*self._unsent, *self._take_layer()]
         if self._unsent:
             stored = _store(
@@ -121,7 +144,7 @@ class LayerBuilder:
         return self._layers
 
     def _take_layer(self) -> list[Change]:
-        """What has changed since the last call."""
+        """Return the changes for the next layer, including those of any layers that it replaces."""
         self._copy.poll()
         held = open_inodes(self._copy.root)
         shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
@@ -140,6 +163,7 @@ class LayerBuilder:
             if state is None or state.inode not in held
         }
         arrived = self._copy.arrivals.made
+        # A change is this process's own unless the file is exactly as a task's result left it.
         own = [name for name, state in changed.items() if arrived.get(name, ()) != state]
         if not changed:
             return []
@@ -174,8 +198,10 @@ class LayerBuilder:
         return layer
 
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
-        """Drop the layers that the next one will replace. Return `earlier` with their names
-        added.
+        """Drop the layers that will be merged into the next one.
+
+        `earlier` holds the previous state of each name in the next layer. Return it, updated with
+        the states from before the dropped layers.
         """
         sizes = [len(record.before) for record in self._records]
         joins = (
@@ -192,9 +218,10 @@ class LayerBuilder:
         return earlier
 
     def _describe(self, name: str, state: State) -> Change:
+        """Return a change that recreates the file, link or folder `name` in its current state."""
         path = self._copy.path(name)
         if state.is_folder:
-            # or a worker couldn't put its files there
+            # A worker needs full access to the folder in order to create the files in it.
             return Change(name, FOLDER, state.mode | stat.S_IRWXU)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
@@ -202,7 +229,8 @@ class LayerBuilder:
             return Change(name, DEFERRED, state.mode, changes.read(path))
         self._bytes += state.size
         self._next.eager_bytes += state.size
-        data = bytes(memoryview(changes.read(path)))  # what is mapped may yet be written anew
+        # Copy the contents, because a memory-mapped file may be overwritten before it is stored.
+        data = bytes(memoryview(changes.read(path)))
         return Change(
             name,
             WHOLE,
@@ -218,7 +246,7 @@ class LayerBuilder:
         return change._replace(data=(blob, size))
 
     def changed(self, layers: Layers) -> bool:
-        """Whether `capture` would return something else now."""
+        """Return True if `capture` would return something other than `layers`."""
         if (
             self._copy.quiet()
             and self._copy.since_call == {}
@@ -232,18 +260,19 @@ class LayerBuilder:
 
 
 def written(layers: Layers) -> int:
-    """Return a number for all that the caller had written: the same each time the script runs."""
+    """Return the fingerprint of the caller's own writes, which is the same in every run."""
     return layers[-1][2] if layers else 0
 
 
 def _store(layer: Sequence[Change]) -> tuple[str, int]:
+    """Store a layer as a blob, and return the blob's hex hash and size."""
     parts, _ = serialize.dump_segment([list(layer)])
     size = sum(memoryview(part).nbytes for part in parts)
     return requests.current().put(parts, size), size
 
 
 def _fingerprint(change: Change) -> int:
-    """A number for a file as it is now."""
+    """Return a 128-bit hash of a change's name, permissions and data."""
     data = change.data
     digest = hashlib.blake2b(
         repr((change.name, stat.S_IMODE(change.mode))).encode(), digest_size=16

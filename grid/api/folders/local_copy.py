@@ -1,9 +1,13 @@
-"""This process's own copy of the job's folders, and what has changed in it lately.
+"""Creates a process's own copy of the job's folder, and finds out which files in it have changed.
 
-The copy may hold a million files, so finding the changes must take time in proportion to the
-changes, not to the folder. Only names that the kernel has reported are examined. A folder that
-appears had no watch yet, so it is scanned, and watched from then on. The whole copy is scanned only
-if events were missed.
+Each process of a submitted job copies the base snapshot, which holds the files that were submitted.
+`folder.py` asks this module for the changes after each task, and `layers.py` does so before each
+call. A name is a path relative to the root of the copy.
+
+The copy may hold a million files, so the time to find the changes must depend on the number of
+changes and not on the size of the folder. Only the names that the kernel has reported are examined.
+A new folder has no watch yet, so it is scanned once and watched from then on. The whole copy is
+scanned only if events were missed.
 """
 
 from __future__ import annotations
@@ -18,24 +22,28 @@ from grid.platform.files import open_files
 from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
-"""As `Watch.take` returns them."""
+"""The combined inotify event mask of each name, as returned by `Watch.take`."""
 ARRIVALS_PER_POLL: Final = 1_000
-"""An arriving file causes up to four events, and Linux drops those beyond 16,384 unread ones."""
+"""The number of files that may arrive from tasks before the kernel's event queue is drained.
+
+Each file causes up to four events, and Linux drops events once 16,384 are unread.
+"""
 
 
 class LocalCopy:
-    """The copy below `root`."""
+    """A copy of the base snapshot, together with the file events that are not yet processed."""
 
     def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
-        """Make the copy of `picture`. Raises OSError."""
+        """Copy `base_snapshot` into the folder `root`, and start to watch it. Raises OSError."""
         changes.copy_all(base_snapshot, root)
         self.root = root
         self.base_snapshot = base_snapshot
         self.first = changes.scan(root)
-        """As the picture is."""
+        """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
+        """The events since a task's changes were last collected. Only workers record them."""
         self.since_call: Events = {}
-        """What has happened since the last task, or the last call, was seen to."""
+        """The events since changes were last collected for a call."""
         self._worker = worker
         self._arrived = 0
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
@@ -44,23 +52,23 @@ class LocalCopy:
         self.settle()
 
     def settle(self) -> None:
-        """Take the folder as it is for what the next task finds."""
+        """Discard all pending events, so that later changes are measured from the current state."""
         self.watch.take()
         opens.forget()
         self.since_task, self.since_call = {}, {}
         self.since_ns = changes.now_ns()
-        """What is changed from now on is changed later."""
+        """The time of the last `settle`. A file written since then has no earlier timestamp."""
         self.arrivals = changes.Arrivals(self.root)
 
     def poll(self) -> None:
-        """Take in what the kernel tells."""
+        """Read the kernel's pending events into `since_call` and, in a worker, `since_task`."""
         events = self.watch.take()
         _add(self.since_call, events)
         if self._worker:
             _add(self.since_task, events)
 
     def arrived(self, count: int) -> None:
-        """Keep the kernel's queue of events from overflowing while tasks' files arrive."""
+        """Count files that have arrived from tasks, and drain the event queue before it fills."""
         self._arrived += count
         if self._arrived >= ARRIVALS_PER_POLL and not self._worker:
             self._arrived = 0
@@ -68,11 +76,16 @@ class LocalCopy:
                 self.poll()
 
     def path(self, name: str) -> str:
-        """Return the path of what has this name below `root`."""
+        """Return the path of the file or folder that has this name within the copy."""
         return os.path.join(self.root, name)
 
     def changed(self, events: Events, before: dict[str, State]) -> dict[str, State | None]:
-        """What is not as it was, by name, folders before what is in them; None: it is gone."""
+        """Return the current state of each name that has changed, or None if it was removed.
+
+        `events` says which names to examine, and `before` holds their earlier states. A file that
+        was written counts as changed even if its size and time are the same. In the result, each
+        folder precedes its contents.
+        """
         if watcher.FOLDERS in events:
             now = self._scan("")
             names: Iterable[str] = now.keys() | before.keys()
@@ -88,11 +101,12 @@ class LocalCopy:
         }
 
     def _examine(self, events: Events) -> dict[str, State]:
-        """Return the states of these names, and of everything in the folders among them."""
+        """Return the states of the names in `events`, and of the contents of changed folders."""
         now: dict[str, State] = {}
         scanned: set[str] = set()
         for name in sorted(events):
-            # The scan has the last word on a folder's contents: a link may have taken its place.
+            # Skip names inside a folder that was just scanned. If a link has replaced that folder,
+            # their paths lead to unrelated files.
             if os.path.basename(name) == changes.CACHE_FOLDER or (
                 scanned and _lies_in(name, scanned)
             ):
@@ -107,12 +121,15 @@ class LocalCopy:
         return now
 
     def _scan(self, below: str) -> dict[str, State]:
-        """Scan a folder. Each watch is set before the listing, so that no new file escapes both."""
+        """Scan a folder recursively, and watch every folder in it.
+
+        Each watch is set before the folder is listed, so that no new file is missed by both.
+        """
         return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]))
 
 
 def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:
-    """Return the former contents of folders that were renamed: they have no events of their own."""
+    """Return the former contents of renamed folders, for which the kernel sends no events."""
     moved = {
         name
         for name, kinds in events.items()
@@ -129,7 +146,10 @@ def _lies_in(name: str, folders: set[str]) -> bool:
 
 
 def removals(changed: dict[str, State | None], before: dict[str, State]) -> list[Change]:
-    """Return what was removed, content before its folder. A folder may have made way for a file."""
+    """Return a REMOVED change for each removed name, with contents before their folder.
+
+    A folder that was replaced by a file or a link also counts as removed.
+    """
     return [
         Change(name, changes.REMOVED)
         for name, state in reversed(changed.items())
@@ -142,12 +162,17 @@ def replaces_folder(old: State, state: State) -> bool:
 
 
 def _add(events: Events, later: Events) -> None:
+    """Merge `later` into `events`. Only a name's first events can set its READ_FIRST flag."""
     for name, kinds in later.items():
         events[name] = events[name] | kinds & ~watcher.READ_FIRST if name in events else kinds
 
 
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
-    """Return the files below `root` that this process has open for writing, or in these modes."""
+    """Return the names of the files below `root` that this process has open, by inode.
+
+    `modes` selects access modes such as `os.O_RDWR`. By default, all files that are open for
+    writing are returned.
+    """
     modes = modes or (os.O_WRONLY, os.O_RDWR)
     return {
         inode: os.path.relpath(path, root)

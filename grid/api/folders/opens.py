@@ -1,12 +1,13 @@
 """Records how the running task has opened the files that it wrote.
 
-Each worker has its own copy of the job's folder, so a file's content alone doesn't say how to merge
-it. If two tasks each leave a new `log.txt` with one line, the script must end up with both lines if
-they appended, and with the later one if they overwrote. inotify reports the same events for both.
-Only the flags of the `open` call tell, and `folder.py` reads them from here.
+Each worker has its own copy of the job's folder, and the script merges the files that tasks leave
+there. A file's contents alone don't say how to merge it. Suppose that two tasks each leave a new
+`log.txt` with one line. The script must end up with both lines if the tasks appended, and with only
+the later line if they overwrote. inotify reports the same events in both cases. Only the flags of
+the `open` call differ, so this module records them for `folder.py`.
 
-Patches of `open` and `os.open` record the flags of Python's calls on every system. Where the kernel
-can do so, it also reports appends by C code and other processes (`grid.platform.appends`).
+Patches of `open` and `os.open` record the flags of Python's calls on every system. Where possible,
+the kernel also reports appends by C code and by other processes (`grid.platform.appends`).
 """
 
 from __future__ import annotations
@@ -19,9 +20,11 @@ from grid.api import patches
 from grid.platform import appends
 
 PATHS_MAX: Final = 1_000_000
-"""A task's record holds this many paths, which is as many files as a job can bring home."""
+"""The most paths that are recorded for one task. A job can't return more files than this."""
 WAS_EMPTY: Final = 1 << 40
-"""Set among the flags of a first open for appending if the file had no content at that moment."""
+"""An extra open flag, which means that the file was absent or empty when it was first opened for
+appending.
+"""
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
     "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
@@ -29,30 +32,35 @@ _MODE_FLAGS: Final = {
     "+": os.O_RDWR,
 }
 _TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
-"""Without one of these flags, an open says nothing about the content: `Path.touch` is an
-example.
+"""The open flags that show how a file is changed. An open without any of them, as in `Path.touch`,
+is ignored.
 """
 
 opened: dict[str, tuple[int, int]] = {}
 """Maps each absolute path to the flags of its first open for writing, and of all opens combined."""
 missing: set[str] = set()
-"""Absolute paths where the task found no file. What it writes there may depend on that."""
+"""The absolute paths where the task looked for a file and found none. A file that the task then
+writes there is treated as changed in place, because its contents may depend on that answer.
+"""
 read_first: set[str] = set()
-"""Absolute paths that were opened for reading before any write. This stands in for inotify's
-events.
+"""The absolute paths that were opened for reading before any write. They are used only if inotify
+is unavailable.
 """
 _log = ""
 
 
 def note_modes(root: str, spool: str) -> None:
-    """Fill `opened` from now on, for files below `root`. Failed attempts count, too."""
+    """Start to record how files below `root` are opened, including attempts that fail.
+
+    The kernel's reports are logged in a file in the folder `spool`.
+    """
     global _log
     _log = os.path.join(spool, f"appends-{os.getpid()}-{time.monotonic_ns()}")
     appends.start(root, _log)
 
     def note(path: str, flags: int) -> None:
         if flags & os.O_APPEND and path and path not in opened:
-            # changes are found under the file's own name, not a link's
+            # Resolve links, because changes are detected under the file's real name.
             path = os.path.realpath(path)
             flags |= WAS_EMPTY * appends.is_absent_or_empty(path)
         if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
@@ -82,21 +90,22 @@ def note_modes(root: str, spool: str) -> None:
 
 
 def complete() -> None:
-    """Add what the kernel has reported. Python's own record says more, so it takes precedence."""
+    """Add the appends that the kernel has reported to `opened`.
+
+    Entries from Python's own calls are more precise, so they are kept.
+    """
     for path in appends.take(_log) if _log else ():
         opened.setdefault(path, (_MODE_FLAGS["a"] | WAS_EMPTY, _MODE_FLAGS["a"]))
 
 
 def note_missing(path: str) -> None:
-    """Record that the task has asked for the file at this absolute path, and that there was
-    none.
-    """
+    """Record that the task looked for a file at this absolute path and found none."""
     if len(missing) < PATHS_MAX:
         missing.add(path)
 
 
 def forget() -> None:
-    """Clear the record, because its task has ended."""
+    """Clear all records at the end of a task."""
     opened.clear()
     missing.clear()
     read_first.clear()

@@ -1,9 +1,15 @@
-"""What the script and its tasks have written, as part of a checkpoint.
+"""Saves a job's files in a checkpoint, and restores them when the script resumes from it.
 
-Rules: files are stored in chunks, so that of one that grows only the end is copied again. They are
-restored in place, so that a text file which the script opened before its loop stays the same file.
-Any other open file may have state in its writer (gzip, Parquet, SQLite), which can't be saved.
-The same holds for the sandbox's /tmp and home.
+`grid.api.checkpoints` uses this module in the script's process, during a `grid.resume` loop. It
+covers the files that the script and its tasks have written, both in the job's folder and in the
+sandboxes' /tmp and home. The rules are:
+
+- Files are stored in chunks that are named by their hash. If a file only grows, only its last
+  chunks have to be replicated again.
+- Files are restored in place. A text file that the script opened before the loop therefore stays
+  usable through the same descriptor.
+- Any other file that is open for writing prevents a checkpoint. Writers such as gzip, Parquet and
+  SQLite keep state in memory, which can't be saved.
 """
 
 from __future__ import annotations
@@ -26,51 +32,75 @@ from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
 INLINE_BYTES_MAX: Final = 4 << 10
-"""A smaller chunk is part of the checkpoint itself: a blob costs each replica two fsyncs."""
+"""The size up to which a chunk is stored in the checkpoint itself. A separate blob would cost each
+replica two fsyncs.
+"""
 
 Chunk: TypeAlias = bytes | tuple[str, int]
-"""Bytes, or a blob's hex name and size."""
+"""A piece of a file: either its bytes, or the hex hash and size of a blob that holds them."""
 
 
 class Snapshot(NamedTuple):
-    """How the folder differs from what was submitted. A file's data is a list of chunks."""
+    """The job's files at the time of a checkpoint.
+
+    This class is pickled in checkpoints, so its name and fields must not change.
+    """
 
     changes: list[Change]
+    """The differences from the submitted files. The `data` of a file is a list of chunks."""
     positions: dict[str, int]
-    """Of the files that are open."""
+    """The write position of each open text file, by name."""
     own: dict[str, int]
-    """See `Sent.own`."""
+    """The fingerprints of the files that the script itself wrote (see `LayerBuilder.own`)."""
     private: dict[str, Change | None]
-    """The files in this sandbox's /tmp and home; None: the loop has removed it."""
+    """The files in the /tmp and home of the script's sandbox. None means that the file existed
+    before the loop and has been removed.
+    """
     leftovers: list[Any]
-    """Those in other sandboxes'."""
+    """The files that tasks have left in other sandboxes, as returned by `Leftovers.save`."""
 
 
 class SavedFiles:
-    """The script's folder during one loop. Its methods raise GridError and OSError."""
+    """Saves and restores the script's files during one loop.
+
+    The methods raise GridError or OSError if a file can't be read, stored or written.
+    """
 
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
         self._layer_builder = folder.sent
         self._private_before = list(outside_writes.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
+        """The chunks of each file in the last checkpoint, so that unchanged files aren't read
+        again.
+        """
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
+        """The text files that were opened before the loop."""
 
     def obstacle(self) -> str:
-        """Return why the files can't be saved now, or ""."""
+        """Return the reason why the files can't be saved at the moment, or "" if they can."""
         own = outside_writes.current.own()
         if sum(state.size for state in map(changes.state_of, own.values()) if state) > BYTES_MAX:
-            return f"more than {BYTES_MAX >> 30} GiB are in {listed(own)}; use a relative path, or tempfile"
+            return (
+                f"more than {BYTES_MAX >> 30} GiB are in {listed(own)}; "
+                "use a relative path, or tempfile"
+            )
         for name, stream in self._open():
             if stream is None:
-                return f"{os.path.basename(name)} is open for writing and is no plain text file; close it first"
+                return (
+                    f"{os.path.basename(name)} is open for writing and is no plain text file; "
+                    "close it first"
+                )
             if stream not in self._earlier and not fcntl.fcntl(stream, fcntl.F_GETFL) & os.O_APPEND:
-                return f"{os.path.basename(name)} would be emptied when the script resumes; open it before grid.resume"
+                return (
+                    f"{os.path.basename(name)} would be emptied when the script resumes; "
+                    "open it before grid.resume"
+                )
         return ""
 
     def save(self) -> tuple[Snapshot, list[str]]:
-        """Store what has changed. Return the snapshot and the blobs that it names."""
+        """Store the changed files. Return the snapshot and the hex hashes of the blobs it needs."""
         positions = {
             name: os.lseek(stream.fileno(), 0, os.SEEK_CUR)
             for name, stream in self._open()
@@ -89,9 +119,11 @@ class SavedFiles:
         known, self._chunks = self._chunks, {}
 
         def stored(path: str) -> Change:
-            state = changes.state_of(path) or State(0)  # then reading it raises the error
+            # If the file has disappeared, `_store` raises the error.
+            state = changes.state_of(path) or State(0)
             chunks = known.get(state) or _store(path)
-            # else it may change again within the same tick of the clock
+            # A file from the current clock tick could change again and keep the same state, so its
+            # chunks must not be reused.
             if state.changed_ns < now_ns:
                 self._chunks[state] = chunks
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
@@ -111,7 +143,8 @@ class SavedFiles:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
-            with contextlib.suppress(FileNotFoundError):  # a task's second run may still be at work
+            # A duplicate run of a task may still be creating and removing files.
+            with contextlib.suppress(FileNotFoundError):
                 private[name] = stored(path)
         leftovers = (
             outside_writes.current.leftovers().save(stored) if outside_writes.current.left() else []
@@ -119,11 +152,11 @@ class SavedFiles:
         return Snapshot(found, positions, self._layer_builder.own, private, leftovers), blobs
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Make the folder what it was."""
+        """Restore the files, and the positions of open text files, from `snapshot`."""
         root, streams = self._copy.root, self._open()
         wanted = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
-            # made before the loop, removed in it
+            # The script created this file before the loop, and had removed it by the checkpoint.
             if name not in wanted and name not in self._copy.first:
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:
@@ -139,8 +172,9 @@ class SavedFiles:
         self._layer_builder.own = snapshot.own
 
     def _open(self) -> list[tuple[str, io.TextIOWrapper | None]]:
-        """Flush and return the files that are open for writing; None for those that are not
-        text.
+        """Return the name and the flushed text stream of each file that is open for writing.
+
+        The stream is None if the file isn't open as a plain text file.
         """
         names = open_inodes(self._copy.root)
         if own := {path[1:]: f"/{name}" for name, path in outside_writes.current.own().items()}:
@@ -158,13 +192,15 @@ class SavedFiles:
     def _by_inode(self) -> dict[int, io.TextIOWrapper]:
         found = {}
         for stream in self._streams:
-            with contextlib.suppress(OSError, ValueError):  # it is closed
+            # A closed stream raises one of these errors.
+            with contextlib.suppress(OSError, ValueError):
                 if type(getattr(stream.buffer, "raw", None)) is io.FileIO and stream.writable():
                     found[os.fstat(stream.fileno()).st_ino] = stream
         return found
 
 
 def _restore_outside(snapshot: Snapshot) -> None:
+    """Restore the files in the sandboxes' /tmp and home."""
     own = outside_writes.current.own()
     for name, change in snapshot.private.items():
         if change is not None:
@@ -176,6 +212,7 @@ def _restore_outside(snapshot: Snapshot) -> None:
 
 
 def _write(path: str, change: Change) -> None:
+    """Write a file from the chunks in `change.data`, keeping the inode of a writable file."""
     folder, name = os.path.split(path)
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))

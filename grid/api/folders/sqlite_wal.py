@@ -1,11 +1,15 @@
-"""SQLite databases with a write-ahead log (https://sqlite.org/walformat.html), whose files even a
-reader changes.
+"""Keeps SQLite databases in write-ahead log (WAL) mode usable when their files are synchronized.
 
-Rules:
-- the log's index (NAME-shm) and an empty log (NAME-wal) hold no data, and never travel;
-- when a database or its log arrives, connections that are open build the index anew;
-- while its caller has a log, a task's connection is never the last one, which would move the log
-  into the database.
+Each process of a job has its own copy of the job's folder, and changed files are copied between
+processes (`folder.py`). A database in WAL mode has two extra files: the log, NAME-wal, and the
+log's index, NAME-shm (https://sqlite.org/walformat.html). Even a task that only reads the database
+changes these files, which would look like a conflicting write. The rules are:
+
+- The index and an empty log hold no data, so they are never sent.
+- When a database or its log is overwritten, the index is marked invalid. Open connections then
+  rebuild it.
+- The last connection to close a database moves the log into the database file. While the caller has
+  a log, a worker therefore holds a lock that imitates one more connection.
 """
 
 from __future__ import annotations
@@ -19,15 +23,17 @@ from grid.platform.files import shared_lock
 
 LOG, INDEX = "-wal", "-shm"
 LOG_STARTS: Final = b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83"
+"""The two magic numbers with which a write-ahead log can begin."""
 _INDEX_BLOCK_BYTES: Final = 32 << 10
 _INDEX_HEADER_BYTES: Final = 96
 _LOCKED_RANGE: Final = (1 << 30) + 2, 510
-"""The start and length of the bytes that each connection locks."""
+"""The offset and length of the bytes in a database file that each connection locks."""
 
 
 def holds_no_data(path: str, size: int) -> bool:
-    """Return whether a file of this size is a database's index or its empty log."""
-    # told by names and sizes: to open and close a file would drop this process's locks on it
+    """Return True if the file at `path`, of this size, is a database's index or its empty log."""
+    # Decide by name and size only. Opening and closing the file would release this process's POSIX
+    # locks on it.
     if path.endswith(INDEX):
         return (
             size > 0
@@ -38,7 +44,7 @@ def holds_no_data(path: str, size: int) -> bool:
 
 
 def _index_of(path: str) -> str:
-    """Return the index that belongs to a database or log, or ""."""
+    """Return the path of the index for the database or log at `path`, or "" if it has none."""
     index = path.removesuffix(LOG) + INDEX
     return (
         index if os.access(index, os.W_OK) and holds_no_data(index, os.lstat(index).st_size) else ""
@@ -46,15 +52,16 @@ def _index_of(path: str) -> str:
 
 
 def arrived(path: str) -> None:
-    """This file was written: if it has an index, mark that as invalid. Raises OSError."""
+    """Invalidate the index, if there is one, of a file that was just written. Raises OSError."""
     if index := _index_of(path):
         with open(index, "r+b") as file:
             file.write(bytes(_INDEX_HEADER_BYTES))
 
 
 def empty(path: str) -> bool:
-    """Empty a log that a connection may have open, and return whether this is one. Raises
-    OSError.
+    """Truncate the file at `path` if it is a log that a connection may have open.
+
+    Return True if the file was truncated, in which case it must not be removed. Raises OSError.
     """
     if not (path.endswith(LOG) and os.access(path, os.W_OK) and _index_of(path)):
         return False
@@ -64,9 +71,7 @@ def empty(path: str) -> bool:
 
 
 def lock(logs: Iterable[str], held: contextlib.ExitStack) -> None:
-    """Lock the databases of these logs as another process's connection does, until `held` is
-    closed.
-    """
+    """Lock the database of each log in `logs` as a connection would, until `held` is closed."""
     for log in logs:
         with contextlib.suppress(OSError):
             held.enter_context(shared_lock(log.removesuffix(LOG), *_LOCKED_RANGE))

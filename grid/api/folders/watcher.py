@@ -1,8 +1,11 @@
-"""Notices that files below a folder change.
+"""Watches a process's copy of the job's folder for changes, using inotify.
 
-The kernel tells of every change (inotify), whoever makes it: Python, a C library, a program that a
-task runs. To ask whether there was one takes half a microsecond. Where the kernel has no watch left
-to give, everything may have changed at any time: that is slower, never wrong.
+The kernel reports every change, whether it is made by Python, a C library or a subprocess. Checking
+for pending events takes half a microsecond, so a worker can afford to check between tasks. The same
+watcher also covers the sandbox's /tmp and home, for `private.py`.
+
+If inotify is unavailable or runs out of watches, the watcher always reports that anything may have
+changed. Its callers then scan the whole folder, which is slower but still correct.
 """
 
 from __future__ import annotations
@@ -26,16 +29,18 @@ from grid.platform.notifications import (
 )
 
 READ_FIRST: Final = 1 << 16
-"""Of a file's events together: it was read before it was changed."""
+"""An extra bit in a file's event mask, which means that the file's first event was a read."""
 FOLDERS: Final = ""
-"""Stands among the names if events were missed, so that anything may have changed."""
+"""A special name in the result of `Watch.take`. It means that anything may have changed, usually
+because events were missed.
+"""
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
-"""Without what is written to a file that stays open."""
+"""The events of completed changes. Writes to a file that is still open are not included."""
 ALL: Final = FINISHED | MODIFY | READ
 
 
 class Watch:
-    """What happened below a folder since it was last taken."""
+    """Collects the file events below the folder `root`."""
 
     def __init__(self, root: str, kinds: int = ALL) -> None:
         self._root = root
@@ -44,13 +49,16 @@ class Watch:
         self._noticed: dict[int, str] = {}
         self._unwatched: dict[str, bool] = {}
         self.elsewhere: dict[str, bool] = {}
-        """Paths that have changed in the folders given to `notice`; True: anything below may
-        have.
+        """The changed paths in the folders that were passed to `notice`. A value of True means that
+        anything below the path may have changed too.
         """
         self._events = Notifications()
 
     def follow(self, names: Iterable[str]) -> None:
-        """Watch these folders, too (relative names, "" is the root)."""
+        """Start to watch the folders with these names, relative to the root ("" is the root).
+
+        If an existing folder can't be watched, the watcher becomes inactive.
+        """
         for name in names:
             path = os.path.join(self._root, name)
             if (number := self._events.watch(path, self._kinds)) is not None:
@@ -59,7 +67,7 @@ class Watch:
                 self._events.close()
 
     def notice(self, folder: str) -> None:
-        """Watch a folder that lies elsewhere, too."""
+        """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
         if (number := self._events.watch(folder, FINISHED | MODIFY)) is not None:
             self._noticed[number] = folder
         elif os.access(folder, os.R_OK):
@@ -67,15 +75,15 @@ class Watch:
 
     @property
     def active(self) -> bool:
-        """False if the kernel reports no events, so that nothing is known about single files."""
+        """True while the kernel reports events. Otherwise nothing is known about single files."""
         return self._events.active
 
     def quiet(self) -> bool:
-        """Whether nothing has changed for certain."""
+        """Return True if it is certain that nothing has changed."""
         return not (self.elsewhere or self._unwatched) and self._events.quiet()
 
     def take(self) -> dict[str, int]:
-        """What happened: relative name → kinds of event."""
+        """Return the combined event mask of each relative name since the last `take`."""
         missed = not self._events.active
         found: dict[str, int] = {FOLDERS: 0} if missed else {}
         for number, mask, name in self._events.take():
