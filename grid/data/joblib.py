@@ -124,7 +124,7 @@ class _Run:
         self._waiting: deque[tuple[Any, Callback]] = deque()
         self._running: dict[Future[Any], Callback] = {}
         self._done: queue.PriorityQueue[tuple[int, int, Any]] = queue.PriorityQueue()
-        threading.Thread(target=self._report, name="grid-joblib", daemon=True).start()
+        threading.Thread(target=self._run_callbacks, name="grid-joblib", daemon=True).start()
 
     def add(self, batch: Any, callback: Callback) -> None:
         with self._lock:
@@ -154,7 +154,7 @@ class _Run:
                 lambda done: self._done.put((getattr(done, "settled", -1), id(done), done))
             )
 
-    def _report(self) -> None:
+    def _run_callbacks(self) -> None:
         while True:
             self._done.put(self._done.get())
             # now each future that is done is queued: the first is the same in each run

@@ -45,7 +45,7 @@ class Parts:
     items: Any
 
 
-def each(function: Any, items: Any) -> Any:
+def map_values(function: Any, items: Any) -> Any:
     """Return a list, tuple or dict like this one, with the function applied to its values."""
     if type(items) is dict:
         return {key: function(item) for key, item in items.items()}
@@ -57,7 +57,7 @@ def is_collection(value: Any) -> bool:
     return type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX
 
 
-def stands_in(value: Any) -> bool:
+def is_placeholder(value: Any) -> bool:
     """Whether `load` returns something else for this."""
     return type(value) is Stored or type(value) is Parts
 
@@ -66,7 +66,7 @@ def load(value: Any) -> Any:
     """Return what a value stands for, or the value. Raises GridError if no copy is left."""
     if type(value) is Stored:
         return value.ref.get(copy=True)
-    return each(load, value.items) if type(value) is Parts else value
+    return map_values(load, value.items) if type(value) is Parts else value
 
 
 class Sharing:
@@ -85,15 +85,15 @@ class Sharing:
         if (
             kind in _SMALL
             or (kind is str and len(value) < LARGE_BYTES)
-            or stands_in(value)
+            or is_placeholder(value)
             or key in self._small
         ):
             return value
         if depth < DEPTH_MAX and is_collection(value):
-            items = each(lambda item: self.share(item, depth + 1), value)
+            items = map_values(lambda item: self.share(item, depth + 1), value)
             return (
                 Parts(items)
-                if any(map(stands_in, items.values() if kind is dict else items))
+                if any(map(is_placeholder, items.values() if kind is dict else items))
                 else value
             )
         if key in self._large:

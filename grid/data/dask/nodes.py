@@ -15,10 +15,10 @@ from typing import Any
 from dask._task_spec import Alias, DataNode, Task, TaskRef
 
 from grid.data.dask import shuffle
-from grid.data.sharing import load, stands_in
+from grid.data.sharing import is_placeholder, load
 
 
-class Numbers:
+class KeyNumbers:
     """Gives keys numbers from 0 on. `keys` grows while a loop goes over it."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ def function_name(node: Any) -> str:
     return f"{getattr(named, '__module__', '')}.{getattr(named, '__qualname__', '')}"
 
 
-def anonymous(node: Any, number: Numbers, share: Callable[[Any], Any]) -> Any:
+def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any:
     """Return an equal node whose keys are numbers, and whose constants have gone through
     `share`.
     """
@@ -50,34 +50,34 @@ def anonymous(node: Any, number: Numbers, share: Callable[[Any], Any]) -> Any:
         return Alias(number(node.target if isinstance(node, Alias) else node.key))
     if not isinstance(node, Task):
         value = share(node.value if isinstance(node, DataNode) else node)
-        if stands_in(value):
+        if is_placeholder(value):
             return Task(None, load, value)
         return DataNode(0, value) if isinstance(node, DataNode) else value
     name = function_name(node)
     if name == "dask._task_spec._execute_subgraph":
-        return _fused(node, number, share)
+        return _anonymize_fused(node, number, share)
     if name in shuffle.FOLDERS:
         return DataNode(0, None)
-    args = [anonymous(arg, number, share) for arg in node.args]
-    kwargs = {word: anonymous(arg, number, share) for word, arg in node.kwargs.items()}
+    args = [anonymize(arg, number, share) for arg in node.args]
+    kwargs = {word: anonymize(arg, number, share) for word, arg in node.kwargs.items()}
     if name in shuffle.STEPS:
         return Task(None, shuffle.STEPS[name], node.func, *args, **kwargs)
     function = share(node.func)
-    if stands_in(function):
+    if is_placeholder(function):
         return Task(None, operator.call, Task(None, load, function), *args, **kwargs)
     return Task(None, function, *args, **kwargs)
 
 
-def _fused(node: Any, number: Numbers, share: Callable[[Any], Any]) -> Any:
+def _anonymize_fused(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any:
     """Several tasks in one: a graph with keys of its own, some of which stand for the arguments."""
     graph, result, names, *args = node.args
     given = dict(zip(names, args, strict=True))
-    inner = Numbers()
+    inner = KeyNumbers()
     inner(result)
     steps = {
-        inner(key): anonymous(graph[key], inner, share) for key in inner.keys if key not in given
+        inner(key): anonymize(graph[key], inner, share) for key in inner.keys if key not in given
     }
     inputs = {
-        inner(key): anonymous(given[key], number, share) for key in inner.keys if key in given
+        inner(key): anonymize(given[key], number, share) for key in inner.keys if key in given
     }
     return Task(None, node.func, steps, 0, tuple(inputs), *inputs.values())

@@ -21,13 +21,13 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
-from grid.data.dask.nodes import Numbers, anonymous, function_name
+from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results
-from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, each, is_collection, load
+from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, is_collection, load, map_values
 
 AHEAD_TASKS_MAX = 16_384
 """Submitted and not done: enough for any grid to steal from."""
-_JOINS = frozenset(
+_CONCATENATIONS = frozenset(
     {"dask.dataframe.core._concat", "dask.array.core.finalize", "dask.array.core.concatenate3"}
 )
 """They make one value of all partitions, which need not fit in a task's memory."""
@@ -40,10 +40,14 @@ def dask_task(number: int, node: Any, inputs: Parts, split: bool) -> Any:
     `number` tells equal nodes apart in the record: they need not have equal results.
     """
     result = node(dict(enumerate(load(inputs))))
-    return Parts(each(_leave, result)) if split and is_collection(result) else _leave(result)
+    return (
+        Parts(map_values(_store_if_large, result))
+        if split and is_collection(result)
+        else _store_if_large(result)
+    )
 
 
-def _leave(value: Any) -> Any:
+def _store_if_large(value: Any) -> Any:
     return Stored(grid.put(value)) if sizeof(value) >= LARGE_BYTES else value
 
 
@@ -69,7 +73,7 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
     return found
 
 
-def _picks(node: Any) -> bool:
+def _is_item_access(node: Any) -> bool:
     """Whether a node takes one item of another node's result."""
     if function_name(node) != "_operator.getitem":
         return False
@@ -85,17 +89,17 @@ class _Run:
         self.results = Results()
         self._calls = calls
         self._sharing = Sharing()
-        self._number = Numbers()
+        self._number = KeyNumbers()
         for key in wanted:
             self._number(key)
         self._wanted = set(wanted)
         self._read_whole = set(wanted)
         for key in self._number.keys:
             if (node := graph.get(key)) is not None:
-                anonymous(node, self._number, lambda value: value)
+                anonymize(node, self._number, lambda value: value)
                 if isinstance(node, Alias) and key in self._wanted:
                     self._wanted.add(node.target)
-                if not _picks(node):
+                if not _is_item_access(node):
                     self._read_whole.update(node.dependencies)
 
     def loaded(self, keys: Any, values: Any) -> Any:
@@ -106,19 +110,19 @@ class _Run:
             else self.results.load(values)
         )
 
-    def submit(self, _execute: Any, batch: list[Any]) -> _Outcome:
+    def submit(self, _execute: Any, batch: list[Any]) -> _PoolFuture:
         """Begin one node, which comes in the form that `get_async` has for pools."""
         ((key, (node, data), *_),) = batch
         future: Future[Any] = Future()
         if isinstance(node, Alias):
             future.set_result(node(data))
-        elif _picks(node) and all(type(value) is Parts for value in data.values()):
+        elif _is_item_access(node) and all(type(value) is Parts for value in data.values()):
             future.set_result(node({name: value.items for name, value in data.items()}))
-        elif key in self._wanted and function_name(node) in _JOINS:
-            future.set_result(node(each(self.results.load, data)))
+        elif key in self._wanted and function_name(node) in _CONCATENATIONS:
+            future.set_result(node(map_values(self.results.load, data)))
         else:
-            number = Numbers()
-            sent = anonymous(node, number, self._sharing.share)
+            number = KeyNumbers()
+            sent = anonymize(node, number, self._sharing.share)
             if isinstance(sent, DataNode):
                 future.set_result(sent.value)
             else:
@@ -127,10 +131,10 @@ class _Run:
                     dask_task, self._number(key), sent, inputs, key not in self._read_whole
                 )
         self.running[future] = None
-        return _Outcome(key, future, self.running)
+        return _PoolFuture(key, future, self.running)
 
 
-class _Outcome:
+class _PoolFuture:
     """What `get_async` uses of a future."""
 
     def __init__(self, key: Any, future: Future[Any], running: dict[Future[Any], None]) -> None:

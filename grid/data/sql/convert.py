@@ -48,12 +48,9 @@ def to_table(
         columns, rows = text.columns(query), text.rows(query)
         whole = [chunk._replace(columns=columns, rows=rows) for chunk in whole]
     try:
-        try:
-            return _converted(name, [chunk for each in whole for chunk in _cut(each)])
-        except CutInQuotes:
-            return _converted(name, whole)
-    except SqlError as error:
-        raise SqlError(str(error)) from None
+        return _converted(name, [chunk for each in whole for chunk in _cut(each)])
+    except CutInQuotes:
+        return _converted(name, whole)
 
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:
@@ -70,7 +67,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     ):
         if result.file is None:
             raise SqlError(
-                f"the columns of {shares[at][0].file.name} don't fit those of the other files of {name}"
+                f"the columns of {shares[at][0].file.name} don't fit those of the other files of "
+                f"{name}"
             )
         results[at] = result
     return Table([result.file for result in results if result.file is not None])

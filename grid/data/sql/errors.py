@@ -12,7 +12,9 @@ CONTEXT_CHARS = 50
 """Shown of a long line, on each side of the word."""
 COLUMNS_SHOWN = 12
 _PREFIXES = re.compile(
-    r"(?s)^(?:.*\ncaused by\n)?(?:(?:DataFusion|SQL|Schema|Execution|Arrow|External|Cast) error: |Error during planning: )*"
+    r"(?s)^(?:.*\ncaused by\n)?"
+    r"(?:(?:DataFusion|SQL|Schema|Execution|Arrow|External|Cast) error: "
+    r"|Error during planning: )*"
 )
 _NAME = r'(?:"(?:[^"]|"")*"|[^\s".,]+)'
 
@@ -27,11 +29,8 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
     """Return an error that shows the query's line, with characters `[start, end)` underlined."""
     before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]
     number = text.count("\n", 0, start) + 1
-    lead = (
-        f"  line {number}: {'…' * (len(before) > CONTEXT_CHARS)}{before[-CONTEXT_CHARS:]}".replace(
-            "\t", " "
-        )
-    )
+    shown = "…" * (len(before) > CONTEXT_CHARS) + before[-CONTEXT_CHARS:]
+    lead = f"  line {number}: {shown}".replace("\t", " ")
     width = max(1, min(end - start, len(after)))
     return SqlError(
         f"{message}\n{lead}{after[: width + CONTEXT_CHARS]}\n{' ' * len(lead)}{'^' * width}"

@@ -61,29 +61,34 @@ _INPUTS: dict[Kind, tuple[int, ...]] = {
 INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = (
     range(10)
 )
+"""The values of the enum `JoinType`."""
+SINGLE = 3
+"""The mode of an aggregate that computes its groups in one step, without partial results."""
+
+# The other constants are field numbers. The start of each name tells which message has the field.
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
-LOOP_JOIN_TYPE, KEPT_COLUMNS = 3, 9
-AGGREGATE_KEYS, AGGREGATE_MODE, AGGREGATE_NAMES, AGGREGATE_SCHEMA, AGGREGATE_SETS, SINGLE = (
-    1,
-    3,
-    5,
-    7,
-    9,
-    3,
-)
-SCHEMA_FIELDS, FIELD_TYPE = 1, 2
-WINDOW_FUNCTIONS, FUNCTION_ORDER, FUNCTION_NAME, FUNCTION_KIND, KEY_ASCENDS = 2, 6, 8, 10, 2
-PARTITIONING, HASH, HASH_KEYS, HASH_COUNT = 5, 2, 1, 2
-SCAN_CONFIG, CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS, GROUP_FILES = (
-    1,
-    1,
-    2,
-    6,
-    11,
-    1,
-)
-VALUES_SCHEMA, STATISTICS_COLUMNS = 2, 3
-PROJECTION_VALUES, PROJECTION_NAMES, COLUMN, COLUMN_NAME, COLUMN_INDEX = 2, 3, 1, 1, 2
+LOOP_JOIN_TYPE = 3
+KEPT_COLUMNS = 9
+"""The field of a filter or hash join that lists the columns in its output."""
+AGGREGATE_KEYS, AGGREGATE_MODE, AGGREGATE_NAMES = 1, 3, 5
+AGGREGATE_SCHEMA, AGGREGATE_SETS = 7, 9
+SCHEMA_FIELDS = 1
+FIELD_TYPE = 2
+WINDOW_FUNCTIONS = 2
+FUNCTION_ORDER, FUNCTION_NAME, FUNCTION_KIND = 6, 8, 10
+KEY_ASCENDS = 2
+PARTITIONING, HASH = 5, 2
+"""The field of a repartition that holds its partitioning, and the hash variant within that."""
+HASH_KEYS, HASH_COUNT = 1, 2
+SCAN_CONFIG = 1
+CONFIG_GROUPS, CONFIG_SCHEMA, CONFIG_STATISTICS, CONFIG_CONSTRAINTS = 1, 2, 6, 11
+GROUP_FILES = 1
+VALUES_SCHEMA = 2
+STATISTICS_COLUMNS = 3
+PROJECTION_VALUES, PROJECTION_NAMES = 2, 3
+COLUMN = 1
+"""The field of an expression that is set if the expression is a plain column."""
+COLUMN_NAME, COLUMN_INDEX = 1, 2
 FILE_PATH, FILE_SIZE, FILE_TIME, FILE_RANGE = 1, 2, 3, 5
 
 
@@ -276,11 +281,8 @@ def _check_window(body: bytes) -> None:
         used = [
             "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
         ]
-        if get(function, FUNCTION_KIND, b"") in (
-            b"lag",
-            b"lead",
-            b"nth_value",
-        ) and used != re.findall(r"(ASC|DESC) NULLS", name):
+        is_positional = get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value")
+        if is_positional and used != re.findall(r"(ASC|DESC) NULLS", name):
             raise Unsplittable("a window function that runs backwards can't be sent")
 
 

@@ -38,7 +38,9 @@ BROADCAST_BYTES_MAX = 32 << 20
 ROW_BYTES = 32
 """Assumed where only rows are estimated."""
 _DERIVED = re.compile(
-    r"file_groups=\{.*?\]\}|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])|nullable |non-null "
+    r"file_groups=\{.*?\]\}"
+    r"|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])"
+    r"|nullable |non-null "
 )
 """What an operator's text says of its input, rather than of itself."""
 
@@ -120,9 +122,9 @@ def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
             for count in range(1, 2 * len(schema))
             if f"{name}_{count}" not in schema.names
         )
-        columns[
-            next(other for other in others if other not in columns) if name in columns else name
-        ] = plain(column.type)
+        if name in columns:
+            name = next(other for other in others if other not in columns)
+        columns[name] = plain(column.type)
     return bytes(pa.schema(columns).serialize())
 
 
@@ -216,7 +218,8 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
             is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)
             yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")
 
-    head = f"Stage {number + 1}: {stage.name}, {'1 task' if stage.tasks_max == 1 else f'up to {stage.tasks_max} tasks'}"
+    tasks = "1 task" if stage.tasks_max == 1 else f"up to {stage.tasks_max} tasks"
+    head = f"Stage {number + 1}: {stage.name}, {tasks}"
     return "\n".join([head, *lines(stage.root, _load(context, stage.root), "  ")])
 
 

@@ -28,7 +28,6 @@ from grid.data.sql import (
     runtime_filters,
     tasks,
 )
-from grid.data.sql import text as words
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
@@ -37,6 +36,7 @@ from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
+from grid.data.sql.text import tokens
 
 THREADS_BYTES_MAX = 1 << 30
 """Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a
@@ -109,13 +109,14 @@ def _check_installed() -> None:
         )
         has = f"this Python has {version or 'none'}"
         raise grid.GridError(
-            f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: {run}pip install '{REQUIREMENTS[0]}'"
+            f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: "
+            f"{run}pip install '{REQUIREMENTS[0]}'"
         )
 
 
 def _check_supported(text: str) -> None:
     """Refuse what DataFusion accepts and answers wrongly."""
-    for token, following in itertools.pairwise(words.tokens(text)):
+    for token, following in itertools.pairwise(tokens(text)):
         if token.key in ("except", "intersect") and following.key == "all":
             how = "Leave out ALL, or number equal rows with row_number() first"
             raise errors.at(
@@ -216,11 +217,8 @@ def _run_stages(
 
     try:
         while waiting or running:
-            for number in [
-                number
-                for number, needs in waiting.items()
-                if all(need in outputs for need in needs)
-            ]:
+            ready = [number for number, needs in waiting.items() if outputs.keys() >= set(needs)]
+            for number in ready:
                 del waiting[number]
                 stage = replace(
                     stages[number],
@@ -235,13 +233,8 @@ def _run_stages(
             )
             read = {need for later in (*waiting, *running) for need in stages[later].needs}
             for done in [done for done in outputs if done not in read and done != len(stages) - 1]:
-                grid.discard(
-                    *(
-                        piece.data
-                        for piece in itertools.chain(*outputs.pop(done))
-                        if isinstance(piece.data, grid.File)
-                    )
-                )
+                stored = (piece.data for piece in itertools.chain(*outputs.pop(done)))
+                grid.discard(*(data for data in stored if isinstance(data, grid.File)))
     finally:
         for results in running.values():
             results.close()  # type: ignore[attr-defined]

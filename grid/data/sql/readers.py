@@ -92,9 +92,8 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
     rows = 0
     try:
         with opened(chunk.file) as data:
-            for block in {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)(
-                chunk, data, schema
-            ):
+            read_blocks = {"json": _json, "arrow": _arrow}.get(chunk.kind, _csv)
+            for block in read_blocks(chunk, data, schema):
                 for key, value in chunk.constants.items():
                     block = block.drop_columns([key] if key in block.schema.names else [])
                     block = block.append_column(key, pa.repeat(value, len(block)))
@@ -122,13 +121,22 @@ def _reason(error: Exception, file: grid.File) -> str:
                 if data.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
                 else "WINDOWS-1252"
             )
-        return f'it is not UTF-8. Save it as "CSV UTF-8", or try: iconv -f {encoding} -t UTF-8 {shlex.quote(file.name)} > new.csv'
+        return (
+            'it is not UTF-8. Save it as "CSV UTF-8", or try: '
+            f"iconv -f {encoding} -t UTF-8 {shlex.quote(file.name)} > new.csv"
+        )
     if found := re.search(r"Expected (\d+) columns, got (\d+): (.*)", said):
-        return f"its first line, the header, has {found[1]} fields, but this row has {found[2]}: {found[3]}"
+        return (
+            f"its first line, the header, has {found[1]} fields, but this row has {found[2]}: "
+            f"{found[3]}"
+        )
     if "straddl" in said:
         return f"a quote is never closed, or a row is longer than {BLOCK_BYTES >> 20} MB"
     if "new-line character" in said:
-        return r"its header has a stray quote, or its lines end in CR alone (convert those with: tr '\r' '\n')"
+        return (
+            r"its header has a stray quote, or its lines end in CR alone (convert those with: "
+            r"tr '\r' '\n')"
+        )
     return said
 
 
@@ -186,9 +194,8 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         if not is_record(rest, "csv"):
             raise CutInQuotes
         data = io.BufferedReader(io.BytesIO(rest))
-    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns] or names[
-        :1
-    ]
+    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns]
+    kept = kept or names[:1]
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
@@ -232,7 +239,7 @@ def _ends_with_quote(file: grid.File) -> bool:
     return end.endswith(b'"')
 
 
-def _bare(texts: Any) -> Any:
+def _trimmed(texts: Any) -> Any:
     """Return values without spaces around them, and null for those that stand for none."""
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -244,7 +251,9 @@ def _bare(texts: Any) -> Any:
 
 def _cast(texts: Any, kind: Any) -> Any:
     return (
-        texts if kind == texts.type or texts.null_count == len(texts) else _bare(texts).cast(kind)
+        texts
+        if kind == texts.type or texts.null_count == len(texts)
+        else _trimmed(texts).cast(kind)
     )
 
 
@@ -254,7 +263,7 @@ def _inferred(texts: Any) -> Any:
 
     if texts.null_count == len(texts):
         return pa.nulls(len(texts))
-    bare = _bare(texts)
+    bare = _trimmed(texts)
     if not len(first := bare.drop_null()[:TRIED_ROWS]):  # NA alone may be North America
         return texts
     times = [
@@ -269,12 +278,15 @@ def _inferred(texts: Any) -> Any:
     }.items():
         with contextlib.suppress(pa.ArrowInvalid):
             first.cast(kind)
-            if not unless or not pc.any(pc.match_substring_regex(_joined(bare), unless)).as_py():
+            if (
+                not unless
+                or not pc.any(pc.match_substring_regex(_as_one_string(bare), unless)).as_py()
+            ):
                 return bare.cast(kind)
     return texts
 
 
-def _joined(texts: Any) -> Any:
+def _as_one_string(texts: Any) -> Any:
     """Return all values as the lines of one: it is searched many times faster."""
     import pyarrow as pa
     import pyarrow.compute as pc

@@ -183,9 +183,8 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
     settings = field(
         plan.JOIN_KEYS, field(1, plan.column(0, "key")) + field(2, plan.column(*column))
     )
-    settings += field(plan.JOIN_TYPE, plan.RIGHT_SEMI) + field(
-        plan.JOIN_NULL_EQUALITY, keys.null_equality
-    )
+    settings += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
+    settings += field(plan.JOIN_NULL_EQUALITY, keys.null_equality)
     return Node(
         Kind.HASH_JOIN, settings, (keys.distinct, node), node.partitions, is_runtime_filter=True
     )
@@ -210,9 +209,8 @@ def _types(scan: Node) -> list[int]:
 
 def _distinct(scan: Node, at: int) -> Node:
     """Return each value of a column once: a semi join visits every match."""
-    settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at))) + field(
-        plan.AGGREGATE_NAMES, "key"
-    )
+    settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at)))
+    settings += field(plan.AGGREGATE_NAMES, "key")
     settings += field(plan.AGGREGATE_MODE, plan.SINGLE) + field(plan.AGGREGATE_SETS, b"\0")
     return Node(
         Kind.AGGREGATE,

@@ -34,10 +34,8 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
         list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
     ]
     small = {path: size for path, size, _ in itertools.chain(*written) if size <= PACKED_BYTES_MAX}
-    offsets, pack = (
-        dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False)),
-        None,
-    )
+    offsets = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False))
+    pack = None
     if sum(small.values()) > INLINE_BYTES_MAX:
         with (folder / "pack").open("wb") as out:
             out.writelines(path.read_bytes() for path in small)

@@ -129,16 +129,14 @@ class Cutter:
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)
         if join.join_type != plan.FULL:  # rows of the large side that match nothing need not move
-            semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys) + field(
-                plan.JOIN_TYPE, plan.RIGHT_SEMI
-            )
+            semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys)
+            semi += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
             semi += field(plan.JOIN_NULL_EQUALITY, get(join.settings, plan.JOIN_NULL_EQUALITY))
             right = Node(Kind.HASH_JOIN, semi, (left, right), right.partitions)
         inputs = []
         for side, node in enumerate((left, right), 1):
-            by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys) + field(
-                plan.HASH_COUNT, join.partitions
-            )
+            by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)
+            by += field(plan.HASH_COUNT, join.partitions)
             shuffle = Node(
                 Kind.REPARTITION,
                 field(plan.PARTITIONING, field(plan.HASH, by)),

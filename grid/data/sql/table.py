@@ -79,13 +79,9 @@ def plain(kind: Any) -> Any:
 
     if pa.types.is_dictionary(kind):
         return plain(kind.value_type)
-    return (
-        pa.string()
-        if pa.types.is_string_view(kind)
-        else pa.binary()
-        if pa.types.is_binary_view(kind)
-        else kind
-    )
+    if pa.types.is_string_view(kind):
+        return pa.string()
+    return pa.binary() if pa.types.is_binary_view(kind) else kind
 
 
 def check_spelling(schemas: Sequence[Any]) -> None:
@@ -97,7 +93,8 @@ def check_spelling(schemas: Sequence[Any]) -> None:
         other = spellings.setdefault(name.lower(), name)
         if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
             raise SqlError(
-                f"a column is {other} in some files and {name} in others. Rename it, or combine them with UNION ALL"
+                f"a column is {other} in some files and {name} in others. Rename it, "
+                "or combine them with UNION ALL"
             )
 
 

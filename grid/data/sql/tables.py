@@ -45,7 +45,8 @@ def resolve(name: str, source: Any, query: str = "") -> Table:
         return _of_frame(name, {key: [row.get(key) for row in places] for key in keys})
     if not all(isinstance(place, str | os.PathLike) for place in places):
         raise TypeError(
-            f"the table {name} is a {type(source).__name__}: give a path, files, a data frame or a query's result"
+            f"the table {name} is a {type(source).__name__}: give a path, files, "
+            "a data frame or a query's result"
         )
     return _of_files(name, [file for place in places for file in _files(place)], query)
 
@@ -99,7 +100,8 @@ def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
         and "json" not in pattern
     ):
         raise SqlError(
-            f"{pattern} holds a Delta or Iceberg table, whose files include old rows: name the table's own folder"
+            f"{pattern} holds a Delta or Iceberg table, whose files include old rows: "
+            "name the table's own folder"
         )
     named = {*os.path.abspath(patterns.split(pattern)[0]).split("/")}
     shown = [
@@ -125,7 +127,8 @@ def _of_files(name: str, files: list[grid.File], query: str) -> Table:
     if len(kinds) > 1:
         examples = " and ".join(file.name for file in kinds.values())
         raise SqlError(
-            f"{name} has files of several formats, such as {examples}. Choose with a pattern, such as *.parquet"
+            f"{name} has files of several formats, such as {examples}. Choose with a pattern, "
+            "such as *.parquet"
         )
     (kind,) = kinds
     partitions = hive_partitions(files)
@@ -146,15 +149,11 @@ def _format(file: grid.File) -> str:
         raise SqlError(
             f"{file.name} is a spreadsheet or a ZIP archive. Save it as CSV, or unpack it"
         )
-    return (
-        "parquet"
-        if head[:4] == b"PAR1"
-        else "arrow"
-        if head == b"ARROW1"
-        else "json"
-        if head[:1] in b"[{"
-        else "csv"
-    )
+    if head[:4] == b"PAR1":
+        return "parquet"
+    if head == b"ARROW1":
+        return "arrow"
+    return "json" if head[:1] in b"[{" else "csv"
 
 
 def _of_frame(name: str, frame: Any) -> Table:

@@ -37,7 +37,10 @@ class StageTask:
             try:
                 physical = ExecutionPlan.from_bytes(context, data)
                 if physical.partition_count != root.partitions:
-                    raise Unsplittable("a stage has other partitions than were planned")
+                    raise Unsplittable(
+                        f"a stage has {physical.partition_count} partitions, "
+                        f"but {root.partitions} were planned"
+                    )
                 streams = [
                     context.execute(physical, partition) for partition in range(root.partitions)
                 ]
@@ -49,11 +52,9 @@ class StageTask:
             except Exception as error:  # DataFusion raises the bare class
                 if errors.is_out_of_memory(error):
                     raise MemoryError(str(error)) from None
-                raise (
-                    errors.explained(error, self._query)
-                    if errors.is_in_data(error)
-                    else Unsplittable(str(error))
-                ) from None
+                if errors.is_in_data(error):
+                    raise errors.explained(error, self._query) from None
+                raise Unsplittable(str(error)) from None
 
 
 def _with_paths(root: Node, folder: Path) -> bytes:
@@ -90,10 +91,8 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         paths = [os.path.abspath(file) for table in tables.values() for file in table.files]
         huge = session.register(context, tables, paths, folder, query).huge
         frame = session.frame_of(context, query, tables, huge)
-        physical, schema = (
-            frame.execution_plan(),
-            pa.schema((each.name, plain(each.type)) for each in frame.schema()),
-        )
+        physical = frame.execution_plan()
+        schema = pa.schema((each.name, plain(each.type)) for each in frame.schema())
         if physical.partition_count > 1 and re.search(
             "Join|Repartition", physical.display_indent()
         ):

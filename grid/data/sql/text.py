@@ -14,9 +14,12 @@ from typing import NamedTuple
 
 _TOKEN = re.compile(
     r"""(?sx) --[^\n]* | /\*.*?\*/
-    | (?P<string> '(?:[^']|'')*' ) | (?P<escaped> [eE]'(?:[^'\\]|''|\\.)*' | \$(?P<tag>\w*)\$.*?\$(?P=tag)\$ )
+    | (?P<string> '(?:[^']|'')*' )
+    | (?P<escaped> [eE]'(?:[^'\\]|''|\\.)*' | \$(?P<tag>\w*)\$.*?\$(?P=tag)\$ )
     | (?P<quoted> "(?:[^"]|"")*" | `[^`]*` )
-    | (?P<number> (?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)? ) | (?P<word> \w+ ) | (?P<sign> << | >> | \S )"""
+    | (?P<number> (?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)? )
+    | (?P<word> \w+ )
+    | (?P<sign> << | >> | \S )"""
 )
 READERS = frozenset({"read_parquet", "read_csv", "read_csv_auto", "read_json", "read_json_auto"})
 """DuckDB's functions: `read_csv('a.csv')` means `'a.csv'`."""
@@ -151,10 +154,8 @@ def _in_place_of_tables(text: str) -> list[Token]:
             key == "describe" and not before
         ):
             clauses[-1] = "from"
-        before, is_table = (
-            key or token.kind,
-            clauses[-1] == "from" and key in ("from", "describe", "join", ",", "("),
-        )
+        before = key or token.kind
+        is_table = clauses[-1] == "from" and key in ("from", "describe", "join", ",", "(")
     return found
 
 
@@ -190,10 +191,8 @@ def columns(text: str) -> tuple[str, ...]:
     if keys[0] not in ("select", "with") or {"natural", "information_schema", "table"} & {*keys}:
         return ()
     for before, key, after in zip(keys, keys[1:], keys[2:], strict=False):
-        is_count, follows_value = (
-            (before, after) == ("(", ")"),
-            before not in ("select", "distinct", "all", ",", ".", "("),
-        )
+        is_count = (before, after) == ("(", ")")
+        follows_value = before not in ("select", "distinct", "all", ",", ".", "(")
         if (
             key == "*"
             and not is_count

@@ -76,18 +76,21 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         and sandbox_messages.hides(source, session.setup.walls)
     ):
         raise GridError(
-            f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, tag them and pass tags=[...]"
+            f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, "
+            "tag them and pass tags=[...]"
         )
     listed = _list(source, single)
     missing = not os.path.isfile(source) if single else not listed and not follow
     if not os.path.isdir(folder) or (position is None and missing):
         raise FileNotFoundError(
-            f"{machine} has no {source}: if only some machines have it, tag them and pass tags=[...]"
+            f"{machine} has no {source}: if only some machines have it, "
+            "tag them and pass tags=[...]"
         )
     after = Position({}, machine, os.stat(folder).st_ino)
     if position is not None and position.machine != machine and position.folder != after.folder:
         raise OSError(
-            f"{machine} and {position.machine} each have their own {source}: tag one of them and pass tags=[...]"
+            f"{machine} and {position.machine} each have their own {source}: "
+            "tag one of them and pass tags=[...]"
         )
     try:
         batch = _read_all(listed, position, after, source if single else "", follow)
@@ -132,7 +135,8 @@ def _read_all(
             data = data[: data.rfind(b"\n") + 1]
         if more and not data and room == BATCH_BYTES < status.st_size - offset:
             raise ValueError(
-                f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text"
+                f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: "
+                "a stream reads lines of text"
             )
         room, offset = 0 if more else room - len(data), offset + len(data)
         partition = single or status.st_ino
@@ -178,7 +182,8 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
     for mark in left.values():
         if mark.stamp is None:
             raise OSError(
-                f"{mark.path} was removed before the stream had read all of it: keep its files for longer"
+                f"{mark.path} was removed before the stream had read all of it: "
+                "keep its files for longer"
             )
     return {path: found[path] for path in listed if path in found}
 
@@ -203,7 +208,8 @@ def _list(source: str, single: bool) -> dict[str, os.stat_result]:
     for path in sorted(filter(os.path.isfile, paths)):
         if path.endswith(COMPRESSED):
             raise ValueError(
-                f"{path} is compressed, and a stream reads plain lines: name the other files by a pattern"
+                f"{path} is compressed, and a stream reads plain lines: "
+                "name the other files by a pattern"
             )
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(path)

@@ -114,7 +114,8 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         read = kafka.read
     elif "://" in source:
         raise ValueError(
-            f"{source} is no source of a stream: give a path, tcp://HOST:PORT or kafka://HOST:PORT/TOPIC"
+            f"{source} is no source of a stream: give a path, "
+            "tcp://HOST:PORT or kafka://HOST:PORT/TOPIC"
         )
     elif (
         not os.path.isabs(source)
@@ -129,7 +130,8 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         and os.path.abspath(source).startswith(folder.current.copy.root)
     ):
         raise ValueError(
-            f"{source} is the job's own copy, which doesn't grow: give an absolute path, or follow=False"
+            f"{source} is the job's own copy, which doesn't grow: give an absolute path, "
+            "or follow=False"
         )
     once = calls.options(pure=False, tags=tags)
     return contextlib.nullcontext(
@@ -152,7 +154,7 @@ def _run(
         for batches in itertools.count():
             yield from (window for window in progress.complete if window.end <= until_s)
             ended = progress.open.watermark_s >= until_s
-            _tell_late(progress, ended)
+            _report_late(progress, ended)
             if ended:
                 return
             _advance(progress, rules, read(progress.position), follow)
@@ -161,7 +163,8 @@ def _run(
                     loop.save((progress, state))
             elif batches == UNSAVED_BATCHES_WARN:
                 warn(
-                    "the job's record keeps all of this stream: pass state={...} with what your loop remembers"
+                    "the job's record keeps all of this stream: "
+                    "pass state={...} with what your loop remembers"
                 )
 
 
@@ -196,7 +199,7 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
     )
 
 
-def _tell_late(progress: _Progress, ended: bool) -> None:
+def _report_late(progress: _Progress, ended: bool) -> None:
     """Say how many events were late: at the first, each time they have doubled, and at the end."""
     late = progress.open.late
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):

@@ -58,7 +58,8 @@ class Socket:
         whole, end, self._rest = (self._rest + data).rpartition(b"\n")
         if len(self._rest) > BATCH_BYTES:
             raise ValueError(
-                f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: a stream reads lines of text"
+                f"{self._url} sent a line of more than {BATCH_BYTES >> 20} MiB: "
+                "a stream reads lines of text"
             )
         return Batch({0: lines_of(whole + end)}, [0], True)
 

@@ -75,7 +75,8 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
                 continue
             if not isinstance(event, tuple | list) or len(event) != 3:
                 raise TypeError(
-                    f"a stream's parse function must return (time, key, value) or None, not {event!r:.80}"
+                    "a stream's parse function must return (time, key, value) or None, "
+                    f"not {event!r:.80}"
                 )
             at_s, key, value = seconds(event[0]), event[1], event[2]
             slides = at_s / rules.slide_s

@@ -15,6 +15,18 @@ from grid.data.sql.text import Token, quoted, tokens
 Edit: TypeAlias = tuple[int, int, str]
 """Characters `[start, end)`, and what takes their place."""
 _BEFORE_CONDITION = ("where", "having", "qualify", "on", "when", "and", "or")
+_CLAUSES = (
+    "select",
+    "from",
+    "using",
+    "on",
+    "where",
+    "group",
+    "having",
+    "qualify",
+    "window",
+    "order",
+)
 _SET_OPERATORS = ("union", "except", "intersect")
 
 
@@ -131,14 +143,12 @@ def _set_comparisons(
         edits.append(
             (words[at - is_negated].start, words[at].end, " <> ALL" if is_negated else " = ANY")
         )
-    for at in (
-        *places,
-        *(
-            at
-            for at in subqueries
-            if keys[at] in ("any", "some", "all") and keys[at - 1] in ("=", "<", ">")
-        ),
-    ):
+    quantified = [
+        at
+        for at in subqueries
+        if keys[at] in ("any", "some", "all") and keys[at - 1] in ("=", "<", ">")
+    ]
+    for at in (*places, *quantified):
         opening, closing = words[at + 1], words[ends[at + 1]]
         renamed = [
             (opening.start, opening.end, "(SELECT * FROM ("),
@@ -157,13 +167,8 @@ def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[
         if any(levels[-1]):
             yield at
         if key == "(":
-            is_value = keys[at - 1] not in (*_BEFORE_CONDITION, "(") or keys[ends[at] + 1] in (
-                "is",
-                "=",
-                "<",
-                "!",
-                ":",
-            )
+            is_operand = keys[ends[at] + 1] in ("is", "=", "<", "!", ":")
+            is_value = keys[at - 1] not in (*_BEFORE_CONDITION, "(") or is_operand
             levels.append((any(levels[-1]) or is_value, False))
         elif key == ")":
             levels.pop()
@@ -181,11 +186,8 @@ def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
         return
     clause = ""
     for at, token in enumerate(words):
-        clause = (
-            token.key
-            if token.key in ("select", "where", "on", "having", "group", "order")
-            else clause
-        )
+        if token.key in ("select", "where", "on", "having", "group", "order"):
+            clause = token.key
         if token.kind not in ("number", "string") and token.key not in ("true", "false"):
             continue
         first = at - (keys[at - 1] in ("date", "timestamp", "-"))
@@ -215,10 +217,8 @@ def _padded_constants(
     """
     line = plan.display()
     for column, alias in re.findall(r"(\w+) AS (\w+)", line):
-        keys, padded = (
-            keys | ({column} if alias in keys else set()),
-            padded | ({column} if alias in padded else set()),
-        )
+        keys = keys | ({column} if alias in keys else set())
+        padded = padded | ({column} if alias in padded else set())
     yield from padded & {
         compared or named
         for compared, named in re.findall(r"(\w+) [<=>]=? [A-Z]\w+\(|\) AS (\w+)", line)
@@ -275,16 +275,15 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
             joins.setdefault(columns[0].rpartition(".")[2], []).append((kind, *tables))
     values = {}
     for key, found in joins.items():
-        kinds, tables = (
-            {kind for kind, *_ in found},
-            list(dict.fromkeys(table for _, *both in found for table in both)),
-        )
+        kinds = {kind for kind, *_ in found}
+        tables = list(dict.fromkeys(table for _, *both in found for table in both))
         # `*` takes the table whose name sorts first
         is_left_first = all(left < right for _, left, right in found)
         if kinds & {"Right", "Full"} or ("Left" in kinds and not is_left_first):
             if "" in tables or (len(found) > 1 and kinds & {"Right", "Full"}):
                 raise SqlError(
-                    f"USING ({key}) is not supported in these outer joins. Name each table, and write ON a.{key} = b.{key}"
+                    f"USING ({key}) is not supported in these outer joins. Name each table, "
+                    f"and write ON a.{key} = b.{key}"
                 )
             values[key] = (
                 f"coalesce({', '.join(f'{quoted(table)}.{quoted(key)}' for table in tables)})"
@@ -293,29 +292,15 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
     for at, token in enumerate(select):
         before, after = keys[at - 1], keys[at + 1]
         depth += (token.key == "(") - (token.key == ")")
-        if not depth and token.key in (
-            "select",
-            "from",
-            "using",
-            "on",
-            "where",
-            "group",
-            "having",
-            "qualify",
-            "window",
-            "order",
-        ):
+        if not depth and token.key in _CLAUSES:
             clause = token.key
         is_item = clause == "select" and not depth and before in ("select", "distinct", "all", ",")
         if is_item and token.key == "*" and values:
             selected |= {*values}
             if after in ("exclude", "except"):
                 token = select[keys.index(")", at) if keys[at + 2] == "(" else at + 2]
-            yield (
-                token.end,
-                token.end,
-                f" REPLACE ({', '.join(f'{value} AS {quoted(key)}' for key, value in values.items())})",
-            )
+            replaced = ", ".join(f"{value} AS {quoted(key)}" for key, value in values.items())
+            yield token.end, token.end, f" REPLACE ({replaced})"
         elif (
             token.kind in ("word", "quoted")
             and token.value in values

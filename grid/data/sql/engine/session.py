@@ -103,11 +103,9 @@ def explaining(query: str) -> Iterator[None]:
     except (GridError, OSError):
         raise
     except Exception as error:  # it raises the bare class
-        raise (
-            MemoryError(str(error))
-            if errors.is_out_of_memory(error)
-            else errors.explained(error, query)
-        ) from None
+        if errors.is_out_of_memory(error):
+            raise MemoryError(str(error)) from None
+        raise errors.explained(error, query) from None
 
 
 def frame_of(
@@ -174,7 +172,7 @@ def register(
             may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
             if (schema := footer.schema.to_arrow_schema()) not in schemas:
                 schemas.append(schema)
-        _register(session, name, table, root, schemas)
+        _register_table(session, name, table, root, schemas)
     if may_hide_nan:  # DataFusion wouldn't read the column, but repeat that value
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
@@ -213,7 +211,7 @@ def _escaped(value: object) -> str:
     return NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
 
 
-def _register(session: Any, name: str, table: Table, root: Path, schemas: list[Any]) -> None:
+def _register_table(session: Any, name: str, table: Table, root: Path, schemas: list[Any]) -> None:
     import pyarrow as pa
     from datafusion import column, functions, literal
 

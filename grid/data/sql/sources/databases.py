@@ -86,7 +86,10 @@ def _cursor(database: Database) -> Iterator[Any]:
         ):
             how = f". The sandbox hides that: write localhost, or type {how_to_share(socket[1])}"
         elif walls is not None and not walls.network and "://" in str(database):
-            how = ". The sandbox has no network: use grid submit --network, or grid.connect(network=True)"
+            how = (
+                ". The sandbox has no network: use grid submit --network, "
+                "or grid.connect(network=True)"
+            )
         raise SqlError(f"can't read {database}: {said.rstrip('.')}{how}") from None
 
 

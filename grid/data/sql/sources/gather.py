@@ -98,7 +98,8 @@ def read_views(names: list[str]) -> dict[str, views.View]:
         return views.Views(current().setup.home).closure(names)
     except NoPeer:
         raise SqlError(
-            f"no table is named {names[0]}, and the grid's views need this machine's peer: grid join -d"
+            f"no table is named {names[0]}, and the grid's views need this machine's peer: "
+            "grid join -d"
         ) from None
 
 
@@ -128,7 +129,9 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
             for file in _matching(glob.escape(place.path + suffix))[1]
         )
         return Sqlite(file, next(iter(log), None), place.table, name)
-    return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(place, _below(place))
+    return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(
+        place, _lake_files(place)
+    )
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:
@@ -148,7 +151,7 @@ def _matching(pattern: str) -> tuple[str, list[grid.File]]:
     return "", []
 
 
-def _below(place: Place) -> dict[str, grid.File]:
+def _lake_files(place: Place) -> dict[str, grid.File]:
     """Return all files of a lake table, by their paths within its folder."""
     if fs.is_url(place.path):
         return _call(list_table, place.path)

@@ -75,10 +75,8 @@ def rewrite_iceberg_file(
         from pyiceberg.table import FileScanTask
 
         metadata, columns, data, deletes = work
-        scan, schema = (
-            ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue()),
-            _arrow(columns),
-        )
+        scan = ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue())
+        schema = _arrow(columns)
         return store(
             schema,
             (
@@ -100,7 +98,8 @@ def _current(files: Files) -> str:
     # a commit that lost, or a table that was made again
     if len(latest) != 1 or list(numbers.values()).count(0) > 1:
         raise ValueError(
-            "only its catalog knows its current metadata. Name the file: TABLE/metadata/NAME.metadata.json"
+            "only its catalog knows its current metadata. Name the file: "
+            "TABLE/metadata/NAME.metadata.json"
         )
     return latest[0]
 

@@ -40,7 +40,8 @@ class Place:
     def __str__(self) -> str:
         if self.kind == "postgresql":
             options = urllib.parse.urlencode(self.options, quote_via=urllib.parse.quote)
-            return f"{self.path}/{urllib.parse.quote(self.table, safe='')}{'?' * bool(options)}{options}"
+            table = urllib.parse.quote(self.table, safe="")
+            return f"{self.path}/{table}{'?' * bool(options)}{options}"
         if self.kind == "sqlite":
             return f"sqlite://{self.path}/{self.table}"
         return "/".join(filter(None, (self.path, self.table))) + "".join(
@@ -86,7 +87,10 @@ def requirements(kinds: set[str]) -> list[str]:
 def refuse_password(text: str) -> None:
     """Raise SqlError if a URL holds a password."""
     if _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
-        how = "Type: grid secret NAME, then write postgresql://USER@HOST/DATABASE/TABLE?secret=NAME (or set PGPASSWORD)"
+        how = (
+            "Type: grid secret NAME, "
+            "then write postgresql://USER@HOST/DATABASE/TABLE?secret=NAME (or set PGPASSWORD)"
+        )
         raise SqlError(
             f"a password in a URL would be kept in the job's record on other machines. {how}"
         )
@@ -120,7 +124,8 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
         raise SqlError(f"{text} names no database file. Write sqlite://FILE/TABLE")
     if (scheme := re.match(r"([\w+]+)://", text)) and scheme[1] != "grid":
         raise SqlError(
-            f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, postgresql:// or sqlite://"
+            f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, "
+            "postgresql:// or sqlite://"
         )
     if (found := _SQLITE.fullmatch(text)) and is_file(found[1]):
         return Place("sqlite", found[1], found[2] or "")

@@ -26,7 +26,8 @@ DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idl
 DECIMAL_DIGITS_MAX = 38
 _COLUMNS = """
 SELECT attrelid::regclass::text, attname::text,
-       CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod) ELSE format_type(atttypid, atttypmod) END
+       CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod)
+                    ELSE format_type(atttypid, atttypmod) END
 FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
 WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -86,10 +87,8 @@ class Postgres:
 
         options = DEFAULTS | self.place.options | self.password() | {"client_encoding": "UTF8"}
         options.pop("secret", None)
-        if (machine := options.pop("machine", "")) not in (
-            "",
-            secrets.machine(),
-        ) and self.place.is_local:
+        machine = options.pop("machine", "")
+        if machine not in ("", secrets.machine()) and self.place.is_local:
             raise SqlError(
                 f"{self} is on the machine {machine}. Run this with grid submit or grid sql"
             )
@@ -106,7 +105,8 @@ class Postgres:
                     column: _column(quoted(column), kind) for _, column, kind in rows
                 }
         raise SqlError(
-            f"{self.place.path} has no table {self.place.table}. In another schema, write SCHEMA.TABLE"
+            f"{self.place.path} has no table {self.place.table}. In another schema, "
+            "write SCHEMA.TABLE"
         )
 
     def string(self, value: str) -> str:
@@ -120,9 +120,8 @@ class Postgres:
 def _column(name: str, declared: str) -> Column:
     import pyarrow as pa
 
-    if (found := re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)) and int(found[2]) <= int(
-        found[1]
-    ) <= DECIMAL_DIGITS_MAX:
+    found = re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)
+    if found and int(found[2]) <= int(found[1]) <= DECIMAL_DIGITS_MAX:
         return Column(pa.decimal128(int(found[1]), int(found[2])), f"{name}::text", name)
     declared = (
         re.sub(r"\(.*\)", "", declared)

@@ -56,7 +56,7 @@ def plan_reads(
             scans = list(_scans(plan, mark))
             if count := len(re.findall(rf"TableScan: {mark}\b", plan.display_indent())):
                 # A scan within an expression can't be looked at.
-                statements[key] = _Writer(asked[key], has_clock).statement(
+                statements[key] = _StatementWriter(asked[key], has_clock).statement(
                     scans if len(scans) == count else []
                 )
         return statements
@@ -75,17 +75,14 @@ def _all(conditions: list[str]) -> str:
 
 def _any(conditions: list[str]) -> str:
     conditions = list(dict.fromkeys(conditions))
-    return (
-        ""
-        if not all(conditions)
-        else f"({' OR '.join(conditions)})"
-        if len(conditions) > 1
-        else "".join(conditions)
-    )
+    if not all(conditions):
+        return ""
+    either = " OR ".join(conditions)
+    return f"({either})" if len(conditions) > 1 else either
 
 
 @dataclass(frozen=True)
-class _Writer:
+class _StatementWriter:
     """Writes SQL for one table. A condition of "" lets all rows pass."""
 
     table: Described

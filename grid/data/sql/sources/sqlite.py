@@ -67,14 +67,13 @@ class Sqlite:
         table = self.table or (tables[0] if len(tables) == 1 else self.alias)
         declared = dict(
             rows(
-                f"SELECT name, lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"
+                "SELECT name, "
+                f"lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"
             )
         )
         if not declared:
-            name, what = (
-                self.file.name,
-                f"no table {table}" if self.table else f"{len(tables)} tables",
-            )
+            name = self.file.name
+            what = f"no table {table}" if self.table else f"{len(tables)} tables"
             raise SqlError(
                 f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
             )

@@ -58,7 +58,10 @@ def _read_signed(name: str) -> bytes:
     url = f"{FOLDER}/{name}.json"
     info = fs.stat(url)
     if not info.signed:
-        how = f"Fetch it (grid get {url} {name}.view.json), read it, then sign it: grid put {name}.view.json {url}"
+        how = (
+            f"Fetch it (grid get {url} {name}.view.json), read it, then sign it: "
+            f"grid put {name}.view.json {url}"
+        )
         raise SqlError(f"the view {name} is not signed by a member that may submit. {how}")
     with info.open() as file:
         return file.read()
