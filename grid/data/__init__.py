@@ -1,5 +1,18 @@
-"""Tables, files, collections and streams: what other libraries do, made to run on the grid.
+"""Integrations that run SQL queries, streams and other libraries' work on the grid.
 
-Everything here runs in users' processes and stands on the API that scripts use. Each part imports
-its library only when it is used, so a job needs only the packages of the parts that it uses.
+All of this code runs in users' processes (scripts and workers), on top of the API that scripts use.
+Each integration imports its library only when it is used, so a job needs only the packages of the
+integrations that it uses.
+
+- `sql/` runs SQL queries with DataFusion (`grid.sql`).
+- `streams/` aggregates event streams in time windows (`grid.windows`).
+- `dask/` is a scheduler for Dask (`grid.dask`), and `joblib.py` is a backend for joblib.
+- `sharing.py` lets both of those store a large argument once for many tasks.
+- `hooks.py` and `startup/` register the name "grid" with Dask and joblib.
+- `filesystem.py` is the fsspec filesystem for `grid://` URLs, and `shared_reader.py` makes its
+  files safe for DuckDB's threads.
+
+Many functions and classes here are tasks, or their arguments or results. Stored pickles refer to
+them by module, name and attribute names, so renaming or moving them breaks the jobs of an older
+release. `tests/upgrade/recorded/pickle_names.json` lists such names.
 """

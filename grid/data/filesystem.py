@@ -1,8 +1,10 @@
-"""fsspec's `grid://`, through which pandas, Dask, pyarrow, DuckDB and others read and write the
-grid's files.
+"""The fsspec filesystem for `grid://` URLs.
 
-Nothing is cached, so every process sees a change as soon as it is made. As in a bucket, folders
-need not be made.
+pandas, Dask, pyarrow, DuckDB and other libraries read and write the grid's shared files through
+this class. It translates fsspec's methods into calls of `grid.api.remote_files.fs`.
+
+Listings and metadata are never cached, so every process sees a change as soon as it is made. As in
+an object store, a folder exists whenever it contains a file, and never has to be created.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from grid.ipc.patterns import has_magic
 
 
 class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
-    """The files of the grid that this machine, or this job, is on. The methods are fsspec's."""
+    """The files of the grid that this machine or job belongs to. fsspec documents the methods."""
 
     protocol = "grid"
 
@@ -49,8 +51,11 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         return self._type(path) == "directory"
 
     def _type(self, path: Any) -> str | None:
-        """fsspec's own tests for a path take any error for "no", also a grid that doesn't
-        answer.
+        """Return "file" or "directory", or None if the path doesn't exist.
+
+        fsspec's own `exists`, `isfile` and `isdir` return False after any error, so an unreachable
+        grid would look like a missing file. Our versions use this method, which lets such errors
+        propagate.
         """
         with contextlib.suppress(FileNotFoundError):
             return str(self.info(path)["type"])
@@ -70,7 +75,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         detail: bool = False,
         **kwargs: Any,
     ) -> Any:
-        """List a whole tree as it is at one moment."""
+        """List all files below `path`, as a consistent snapshot of the whole tree."""
         if maxdepth is not None and maxdepth < 1:
             raise ValueError("maxdepth must be at least 1")
         root, found = self._strip_protocol(path), {}
@@ -78,6 +83,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             found = {
                 info.path: info for info in fs.ls(root, recursive=maxdepth != 1).warn_if_stale()
             }
+        # A recursive listing contains only files, so derive the folders from their paths.
         for name in list(found) if withdirs else ():
             while (
                 (name := name.rpartition("/")[0]) and len(name) >= len(root) and name not in found
@@ -95,7 +101,8 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
     created = modified
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
-        # early, as `open` says it; what counts is decided on closing
+        # Fail early, as the built-in `open` does. The binding check happens when the file is
+        # closed, because another process may create the path in the meantime.
         if mode == "xb" and self.exists(path):
             raise fs.error(errno.EEXIST, path)
         if mode in ("wb", "xb"):
@@ -134,7 +141,11 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         maxdepth: int | None = None,
         **kwargs: Any,
     ) -> None:
-        """Rename a file or a folder in one step. Lists and patterns are copied and then removed."""
+        """Rename a file or a folder atomically.
+
+        Lists of paths, patterns and calls with `maxdepth` are left to fsspec, which copies the
+        files and then removes the originals.
+        """
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         if (
             isinstance(source, list)
@@ -161,11 +172,13 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         fs.remove(*(name for each in found for name in each), recursive=recursive)
 
     def rmdir(self, path: Any) -> None:
+        # A folder exists only while it contains files, so there is never an empty one to remove.
         if self.exists(path):
             raise fs.error(errno.ENOTEMPTY, self._strip_protocol(path))
 
 
 def _details(info: fs.Info) -> dict[str, Any]:
+    """Convert a file's metadata to the dict that fsspec expects."""
     kind = "directory" if info.is_dir else "file"
     return {
         "name": info.path,

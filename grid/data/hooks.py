@@ -1,8 +1,12 @@
-"""Makes "grid" a name that joblib and Dask know. Neither has entry points for that.
+"""Registers the name "grid" as a backend of joblib and as a scheduler of Dask.
 
-`register` is called when the import of the module with their table has ended: by `import grid`, or
-in programs without that line by `startup/_peergrid_hooks.py`. The grid is loaded only when the name
-is used.
+Neither library has entry points for this, so `register` adds the name directly to the library's
+registry, which is a dict in `joblib.parallel` or `dask.base`. It is called as soon as that module
+has been imported. The caller is the package `grid`, or `startup/_peergrid_hooks.py` in programs
+that don't import `grid`.
+
+The registered functions import the real implementation only when they are called, so a program that
+never uses the name doesn't load the grid.
 """
 
 from __future__ import annotations
@@ -26,6 +30,6 @@ _TABLES = {"joblib.parallel": ("BACKENDS", _backend), "dask.base": ("named_sched
 
 
 def register(module: Any) -> None:
-    """Add "grid" to the table of `joblib.parallel` or `dask.base`."""
+    """Add "grid" to the registry in `module`, which is `joblib.parallel` or `dask.base`."""
     table, entry = _TABLES[module.__name__]
     getattr(module, table, {}).setdefault("grid", entry)

@@ -1,9 +1,14 @@
-"""joblib's backend "grid", and with it scikit-learn's `n_jobs`.
+"""The joblib backend named "grid", which also serves scikit-learn's `n_jobs`.
 
-- What is submitted depends neither on the clock nor on the peers that are there now, so a script
-  that runs again finds its results. Calls aren't batched by their duration: the grid bundles them.
-- joblib's callbacks run in a thread of their own. They take a lock that joblib holds while it
-  submits, and submitting may wait for the thread that settles futures.
+The backend runs in the user's script and submits joblib's calls as tasks. It follows two rules:
+
+- If the script's machine fails, another machine runs the script again and reuses the recorded
+  results of identical calls. The submitted calls must therefore depend neither on the clock nor on
+  which peers are online. For this reason the backend doesn't use joblib's batching by duration. The
+  grid groups short tasks by itself.
+- joblib's completion callbacks run in a dedicated thread. They take a lock that joblib also holds
+  while it submits, and submitting may wait for the thread that completes futures. Running the
+  callbacks in that thread could therefore deadlock.
 """
 
 from __future__ import annotations
@@ -21,20 +26,27 @@ import grid
 from grid.data.sharing import Sharing, load
 
 AHEAD_CALLS = 1024
-"""Submitted ahead of their results, at least: peers steal from a queue, and more may join."""
+"""The minimum for joblib's `pre_dispatch` when `n_jobs` is -1 and the user kept the default.
+
+Idle peers can only take calls that are already queued, and more peers may join during a run.
+"""
 _OPTIONS = ("initializer", "initargs", *inspect.signature(grid.options).parameters)
 
 Callback = Any
-"""joblib's `BatchCompletionCallBack`, to be called with the future."""
+"""joblib's `BatchCompletionCallBack`, which we call with the finished future."""
 
 
 def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | None) -> list[Any]:
-    """The task: make these calls. `nested` is the backend for their own use of joblib."""
+    """Make the calls of one joblib batch and return their results. This function runs as a task.
+
+    If the calls use joblib themselves, they get the backend `nested` and the given `n_jobs`.
+    """
     with joblib.parallel_config(backend=nested, n_jobs=n_jobs):
         return [load(function)(*load(args), **load(kwargs)) for function, args, kwargs in calls]
 
 
 def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
+    """Return an object whose `submit` applies these task options and the initializer, if any."""
     calls = grid.options(**options)
     return (
         calls if initializer is None else grid.Executor(None, initializer, initargs, options=calls)
@@ -42,9 +54,10 @@ def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: 
 
 
 class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
-    """Runs calls on the grid: `n_jobs` at a time, or on all slots if it is -1 or not given.
+    """A joblib backend that runs calls on the grid.
 
-    `parallel_config` and `Parallel` also take `initializer`, `initargs` and the arguments of
+    At most `n_jobs` calls run at a time. If `n_jobs` is -1 or not given, the whole grid is used.
+    `parallel_config` and `Parallel` also accept `initializer`, `initargs` and the arguments of
     `grid.options`.
     """
 
@@ -63,18 +76,23 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         self._slots = 0
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
-        """Return into how many parts callers should cut their work. Raises ValueError for 0."""
+        """Return the number of parts into which callers should divide their work.
+
+        A negative `n_jobs` counts back from the number of tasks that the grid can run at once.
+        Raises ValueError if `n_jobs` is 0.
+        """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        # a task's answer is on record
+        # Ask in a task, because a task's result is recorded. A restarted script then gets the same
+        # number even if the grid's size has changed.
         self._slots = self._slots or grid.submit(grid.slots).result()
-        # with 1, joblib would make the calls itself
+        # Return at least 2, because with 1 joblib would make the calls in this process.
         return max(2, self._slots + 1 + (n_jobs or -1))
 
     def configure(self, n_jobs: int = 1, parallel: Any = None, **given: Any) -> int:
-        """Give a `Parallel` a backend of its own, as several may be under way at once."""
+        """Give `parallel` a backend of its own, because several `Parallel`s may run at once."""
         count = self.effective_n_jobs(n_jobs)
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = max(AHEAD_CALLS, 4 * count)
@@ -85,7 +103,7 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
 
 
 class _Configured(GridBackend):
-    """The backend of one `Parallel`."""
+    """The private backend of one `Parallel` object. `limit` caps its concurrent calls."""
 
     limit: int | None = None
     _run: _Run | None = None
@@ -109,11 +127,16 @@ class _Configured(GridBackend):
         self.stop_call()
 
 
-_Configured.__name__ = GridBackend.__name__  # what joblib's `verbose` prints
+# joblib prints the backend's class name when `verbose` is set.
+_Configured.__name__ = GridBackend.__name__
 
 
 class _Run:
-    """One call of a `Parallel`. joblib's `pre_dispatch` bounds all that is kept here."""
+    """The state of one invocation of a `Parallel`: its waiting, running and finished batches.
+
+    The queues need no size limit, because joblib's `pre_dispatch` limits how many batches it hands
+    to us.
+    """
 
     def __init__(self, calls: Any, limit: int | None) -> None:
         self._calls = calls
@@ -132,7 +155,10 @@ class _Run:
             self._launch()
 
     def close(self) -> None:
-        """Cancel what is left, and let the thread end. It may be waiting for joblib's lock."""
+        """Cancel the remaining tasks and ask the callback thread to stop.
+
+        This method doesn't join the thread, because the thread may be waiting for joblib's lock.
+        """
         with self._lock:
             self._closed = True
             running = list(self._running)
@@ -141,12 +167,14 @@ class _Run:
             future.cancel()
 
     def _launch(self) -> None:
+        """Submit waiting batches until the limit is reached. The caller holds `_lock`."""
         while self._waiting and len(self._running) != self._limit and not self._closed:
             batch, callback = self._waiting.popleft()
             try:
                 calls = [tuple(map(self._sharing.share, call)) for call in batch.items]
                 future = self._calls.submit(joblib_call, calls, batch._backend, batch._n_jobs)
-            except Exception as error:  # it is raised in the script, whichever thread this is
+            # This may be the callback thread, so pass the error to the script through a future.
+            except Exception as error:
                 future = Future()
                 future.set_exception(error)
             self._running[future] = callback
@@ -155,16 +183,21 @@ class _Run:
             )
 
     def _run_callbacks(self) -> None:
+        """Call joblib's callback for each finished batch, until the run is closed."""
         while True:
+            # Wait until the queue has an entry, but leave the entry in the queue.
             self._done.put(self._done.get())
-            # now each future that is done is queued: the first is the same in each run
+            # While we hold the lock, no finished future can still be missing from the queue. The
+            # queue is sorted by order of completion, so a restarted script picks the same future.
             with self._lock:
                 if self._closed:
                     return
                 future = self._done.get()[2]
                 callback = self._running.pop(future)
                 self._launch()
-            # between its steps, an error of the input iterator could get lost
+            # Hold joblib's lock for the whole callback. Otherwise an exception from the user's
+            # input iterator could be lost between the callback's steps.
             with callback.parallel._lock:
                 callback(future)
+            # Don't keep the result alive while waiting for the next batch.
             del future, callback

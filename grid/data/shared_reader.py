@@ -1,12 +1,12 @@
-"""A file that DuckDB's threads can share.
+"""A file object that DuckDB's threads can safely share. `grid://` files use it if DuckDB is loaded.
 
-DuckDB 2.0 reads a range by `seek` and then `read`, from several threads on one file and without a
-lock. With an ordinary file they get each other's bytes, and a query may give a wrong result without
-an error.
+DuckDB 2.0 reads a byte range by calling `seek` and then `read`. Several threads do this on the same
+file object without a lock. With an ordinary file they would get each other's bytes, and a query
+could silently return a wrong result.
 
-Rule: a `read` begins where its own thread has just sought, even if another one's `seek` came in
-between. In all else there is one position, as in any file, so one thread can go on where another
-has stopped.
+`SharedReader` guarantees that a `read` starts at the position of the same thread's preceding
+`seek`, even if another thread called `seek` in between. Apart from that, all threads share one
+position as in any file, so one thread can continue reading where another has stopped.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ class SharedReader(io.BufferedReader):
         super().__init__(raw)
         self._lock = threading.RLock()
         self._sought: tuple[int, int] | None = None
-        """The thread and position of the last seek, until a read."""
+        """The thread and position of the latest `seek`, or None once a `read` has followed it."""
         self._overtaken: dict[int, int] = {}
-        """The same of earlier seeks from which nothing was read."""
+        """The position of each thread whose `seek` was overtaken by another before it could
+        read.
+        """
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:
         thread = threading.get_ident()

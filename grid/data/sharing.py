@@ -1,8 +1,14 @@
-"""Large values that other libraries pass to tasks: stored once, however many tasks get them.
+"""Stores a large argument once, however many of Dask's or joblib's tasks receive it.
 
-- Whether a value is stored depends on the value alone, and its name on its content: a script that
-  runs again makes the same calls.
-- Each task gets a copy of its own, as from a process pool. Arrays are copy-on-write maps.
+These libraries often pass the same array or model to many calls. In the script, `Sharing.share`
+stores such a value on the grid with `grid.put` and returns a small placeholder to send instead. In
+the task, `load` turns the placeholder back into the value.
+
+- A script that is restarted after a failure must make the same calls to reuse their results. The
+  decision to store a value therefore depends only on the value, and the stored copy is named by its
+  content.
+- Each task gets its own copy of the value, as it would in a process pool. Arrays are memory-mapped
+  copy-on-write.
 """
 
 from __future__ import annotations
@@ -17,61 +23,78 @@ import cloudpickle
 import grid
 
 LARGE_BYTES = 64 << 10
-"""Below this, sending a value with each call costs less than a blob."""
+"""The pickled size at which a value is stored. Smaller values are cheaper to send with each
+call.
+"""
 ITEMS_MAX = 64
-"""A longer list, tuple or dict is data, not a collection of arguments: it is stored whole."""
+"""The longest list, tuple or dict whose items are examined one by one.
+
+A longer one is probably data rather than a group of arguments, so it is treated as one value.
+"""
 DEPTH_MAX = 3
-"""How deep in such collections large values are looked for."""
+"""The number of levels of nested lists, tuples and dicts that are searched for large values."""
 KNOWN_BYTES_MAX = 256 << 20
-"""Of the values that are remembered, and so kept alive, to be recognised when they come again."""
+"""The limit on the total size of the values that `Sharing` remembers, and thereby keeps alive.
+
+It applies separately to the large and to the small values.
+"""
 KNOWN_MIN = 8
-"""So many large values are remembered whatever their size: a call's features, labels and
-weights.
+"""The number of large values that are remembered even if they exceed `KNOWN_BYTES_MAX`.
+
+This leaves room for all arguments of a typical call, such as features, labels and weights.
 """
 _SMALL = frozenset({int, float, bool, complex, type(None), slice, range})
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """Stands for a value that we stored. A user's own `grid.Ref` stays what it is."""
+    """A placeholder for a value that we stored on the grid.
+
+    The wrapper distinguishes our references from a user's own `grid.Ref`, which `load` leaves
+    alone.
+    """
 
     ref: grid.Ref[Any]
 
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """Stands for a list, tuple or dict in which some items stand for others."""
+    """A placeholder for a list, tuple or dict whose items may be placeholders themselves."""
 
     items: Any
 
 
 def map_values(function: Any, items: Any) -> Any:
-    """Return a list, tuple or dict like this one, with the function applied to its values."""
+    """Return a new list, tuple or dict in which `function` has been applied to each value."""
     if type(items) is dict:
         return {key: function(item) for key, item in items.items()}
     return type(items)(map(function, items))
 
 
 def is_collection(value: Any) -> bool:
-    """Whether this is a short list, tuple or dict."""
+    """Return whether `value` is a plain list, tuple or dict with at most `ITEMS_MAX` items."""
     return type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX
 
 
 def is_placeholder(value: Any) -> bool:
-    """Whether `load` returns something else for this."""
     return type(value) is Stored or type(value) is Parts
 
 
 def load(value: Any) -> Any:
-    """Return what a value stands for, or the value. Raises GridError if no copy is left."""
+    """Return the value behind a placeholder. Any other value is returned unchanged.
+
+    Raises GridError if no machine has a copy of a stored value any more.
+    """
     if type(value) is Stored:
         return value.ref.get(copy=True)
     return map_values(load, value.items) if type(value) is Parts else value
 
 
 class Sharing:
-    """The values of one computation, which don't change while it lasts. For one thread at a
-    time.
+    """Replaces the large values of one computation with placeholders.
+
+    Values are remembered by identity, so that each is pickled and stored only once. They must
+    therefore not be modified during the computation. This class is not thread-safe.
     """
 
     def __init__(self) -> None:
@@ -80,7 +103,11 @@ class Sharing:
         self._bytes = 0
 
     def share(self, value: Any, depth: int = 0) -> Any:
-        """Return what to send for a value: itself if it is small. Raises what `grid.put` does."""
+        """Return a placeholder if `value` is large or contains large values, or else `value`
+        itself.
+
+        Exceptions from `grid.put` propagate.
+        """
         kind, key = type(value), id(value)
         if (
             kind in _SMALL
@@ -113,7 +140,7 @@ class Sharing:
 
 
 class _Counter:
-    """A file that ends the pickling as soon as it is known to be large."""
+    """A file object that counts bytes and aborts pickling once they reach `LARGE_BYTES`."""
 
     size = 0
 
@@ -125,6 +152,7 @@ class _Counter:
 
 def _is_large(value: Any) -> bool:
     counter = _Counter()
-    with contextlib.suppress(Exception):  # if it can't be pickled, the call says why
+    # Ignore all errors. If the value can't be pickled, submitting the call will report why.
+    with contextlib.suppress(Exception):
         cloudpickle.dump(value, counter, 5)
     return counter.size >= LARGE_BYTES

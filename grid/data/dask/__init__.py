@@ -1,4 +1,10 @@
-"""Dask's arrays, data frames, bags and delayed calls on the grid. Read `scheduler.py` first."""
+"""A Dask scheduler that computes arrays, data frames, bags and delayed calls on the grid.
+
+- `scheduler.py` submits the nodes of a graph as tasks. Read it first.
+- `nodes.py` rewrites a node so that it is the same in every run of the script.
+- `results.py` holds intermediate results and frees their disk space.
+- `shuffle.py` replaces Dask's disk shuffle, which only works on one machine.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +12,23 @@ from typing import Any
 
 
 def dask(graph: Any, keys: Any, **options: Any) -> Any:
-    """Compute the keys of a Dask graph on the grid: `dask.config.set(scheduler=grid.dask)`.
+    """Compute a Dask graph on the grid.
 
-    `compute` takes the keyword arguments of `grid.options` for all tasks of the graph, and
-    `num_workers`, the most that may run at a time. The first exception of a task is raised here,
-    and cancels the others.
+    Pass this function to Dask as its scheduler, and Dask calls it for you:
+
+        dask.config.set(scheduler=grid.dask)            # for every computation
+        frame.compute(scheduler=grid.dask, retries=2)   # for one computation
+
+    Dask supplies `graph`, which is the task graph, and `keys`, which names the results to return.
+    The keyword arguments that you give to `compute` arrive as `options`:
+
+    - `num_workers` is the largest number of tasks that may run at a time. By default, Dask's
+      setting of that name applies, and without it the whole grid is used.
+    - `retries`, `task_timeout`, `cpus`, `memory`, `tags` and `pure` apply to every task of the
+      graph. They have the same meaning as in `grid.options`.
+
+    If a task raises an exception, the remaining tasks are cancelled and `compute` raises that
+    exception.
     """
     from grid.data.dask.scheduler import get
 

@@ -1,8 +1,12 @@
-"""A node of a Dask graph without its keys, as it is sent to a worker.
+"""Rewrites a node of a Dask graph into the form in which it is sent to a worker.
 
-Keys are often random (those of delayed calls, of shuffles). A call that held one would differ each
-time the script runs, and a new leader could use no result. So keys become numbers, in the order in
-which the node's arguments name them.
+If the script's machine fails, another machine runs the script again and reuses the recorded results
+of identical calls. Dask's keys are often random, for example those of delayed calls and shuffles. A
+call that contained such a key would differ in every run, and its result could never be reused.
+
+`anonymize` therefore replaces keys with numbers, in the order in which the node's arguments mention
+them. For example, `add("x-3f9a", "y-c01d")` becomes `add(input 0, input 1)`. It also replaces large
+constants with placeholders, and the steps of Dask's disk shuffle with those in `shuffle.py`.
 """
 
 from __future__ import annotations
@@ -19,7 +23,11 @@ from grid.data.sharing import is_placeholder, load
 
 
 class KeyNumbers:
-    """Gives keys numbers from 0 on. `keys` grows while a loop goes over it."""
+    """A callable that numbers keys from 0, in the order in which it first sees them.
+
+    `keys` lists the keys in that order. Callers traverse a graph by numbering further keys while
+    they iterate over this list.
+    """
 
     def __init__(self) -> None:
         self.keys: list[Any] = []
@@ -33,9 +41,12 @@ class KeyNumbers:
 
 
 def function_name(node: Any) -> str:
-    """Return the full name of what a node calls, to know it without importing its module."""
+    """Return the qualified name of the function that `node` calls.
+
+    Comparing names lets us recognise Dask's functions without importing their modules.
+    """
     function = getattr(node, "func", None)
-    # as partd's formats are
+    # The storage formats of partd, Dask's on-disk store, are partial applications of a class.
     if type(function) is functools.partial and isinstance(function.func, type):
         function = function.func
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)
@@ -43,8 +54,10 @@ def function_name(node: Any) -> str:
 
 
 def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any:
-    """Return an equal node whose keys are numbers, and whose constants have gone through
-    `share`.
+    """Return an equivalent node in which each key is replaced by `number(key)`.
+
+    Constants and functions are passed through `share`, which may return a placeholder for a large
+    value. The new node then loads that value when it runs.
     """
     if isinstance(node, TaskRef | Alias):
         return Alias(number(node.target if isinstance(node, Alias) else node.key))
@@ -69,7 +82,11 @@ def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any
 
 
 def _anonymize_fused(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any:
-    """Several tasks in one: a graph with keys of its own, some of which stand for the arguments."""
+    """Anonymize a node in which Dask has fused several tasks.
+
+    Such a node contains a subgraph with its own keys, which are numbered separately. Some of those
+    keys refer to the node's arguments.
+    """
     graph, result, names, *args = node.args
     given = dict(zip(names, args, strict=True))
     inner = KeyNumbers()

@@ -1,5 +1,8 @@
-"""The results of one graph's nodes. A stored one frees its disk space when no key stands for it any
-more.
+"""Holds the results of a Dask graph's nodes in the script, and frees their disk space.
+
+A large result is stored on the grid, and the script holds only a reference to it. Several keys can
+share one reference, so references are counted. A stored result is discarded after its last key has
+been deleted.
 """
 
 from __future__ import annotations
@@ -13,14 +16,21 @@ from grid.data.dask.shuffle import Written
 from grid.data.sharing import Parts, Stored, load
 
 FREE_BYTES, FREE_BLOBS = 64 << 20, 64
-"""So much is discarded at once, since all peers are told."""
+"""Unused results are discarded in batches, once they reach either this size or this number.
+
+Batching saves messages, because every discard is announced to all peers.
+"""
 
 
 class Results(dict[Any, Any]):
-    """Dask's loop sets each key once, and deletes it when all nodes that read it are done."""
+    """The dict from keys to results that Dask's scheduling loop uses as its cache.
+
+    The loop sets each key once, and deletes it when all nodes that read it have finished.
+    """
 
     def __init__(self) -> None:
-        # by a Ref's identity: an alias has the same, an equal result another
+        # Count the keys of each Ref by the Ref's identity. An alias shares the Ref of its target,
+        # whereas a different result with equal content has a Ref of its own.
         self._keys: Counter[int] = Counter()
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []
@@ -43,15 +53,18 @@ class Results(dict[Any, Any]):
             self._free.clear()
 
     def load(self, value: Any) -> Any:
-        """Return a result for the script. It is never freed: a script that runs again loads it
-        again.
+        """Load a result into the script, and keep its stored copy for the rest of the job.
+
+        The copy is needed because a script that is restarted after a failure loads it again.
         """
         self._loaded += _refs(value)
         self._keys.update(map(id, _refs(value)))
         return load(value)
 
     def close(self) -> None:
-        """Free the rest, once the script has loaded what it asked for."""
+        """Discard all stored results and shuffle data, except the results that the script
+        loaded.
+        """
         for key in list(self):
             del self[key]
         self._free += (
@@ -61,6 +74,7 @@ class Results(dict[Any, Any]):
 
 
 def _refs(value: Any) -> Iterator[grid.Ref[Any]]:
+    """Yield the references to stored values that a result contains."""
     if type(value) is Stored:
         yield value.ref
     elif type(value) is Parts:

@@ -1,9 +1,15 @@
-"""Dask's own loop for local schedulers, with the grid's tasks in place of a pool.
+"""Runs a Dask graph on the grid. This code runs in the user's script, except for `dask_task`.
 
-- A task is submitted as soon as its inputs are there, however many slots there are. So a script
-  that runs again makes the same calls (see also `nodes.py`).
-- A large result stays where it was made. The script sees only a reference, unless it asked for it.
-- What only picks or joins results for the script happens in the script.
+We reuse `get_async`, the loop behind Dask's local schedulers, and give it a `submit` function that
+starts tasks on the grid instead of in a pool.
+
+- A script that is restarted after a failure must make the same calls to reuse their results. A node
+  is therefore submitted as soon as its inputs are ready, whatever the size of the grid. `nodes.py`
+  removes the other source of differences, which is Dask's random keys.
+- A large result stays on the machine that computed it. The script receives only a reference, unless
+  the result is one that the user asked for.
+- Trivial nodes run in the script: aliases, constants, and nodes that select an item which was
+  returned separately. So does the final concatenation of partitions.
 """
 
 from __future__ import annotations
@@ -26,18 +32,23 @@ from grid.data.dask.results import Results
 from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, is_collection, load, map_values
 
 AHEAD_TASKS_MAX = 16_384
-"""Submitted and not done: enough for any grid to steal from."""
+"""The default limit on unfinished tasks. It is high enough to keep any grid busy."""
 _CONCATENATIONS = frozenset(
     {"dask.dataframe.core._concat", "dask.array.core.finalize", "dask.array.core.concatenate3"}
 )
-"""They make one value of all partitions, which need not fit in a task's memory."""
+"""The functions that combine all partitions into one final result.
+
+They run in the script, because their result may not fit into a task's memory.
+"""
 _OPTIONS = tuple(inspect.signature(grid.options).parameters)
 
 
 def dask_task(number: int, node: Any, inputs: Parts, split: bool) -> Any:
-    """The task: compute a node. `split`: its result's items are read by different tasks.
+    """Compute `node` from its `inputs`. This function runs as a task.
 
-    `number` tells equal nodes apart in the record: they need not have equal results.
+    If `split` is true, later nodes read only single items of the result, so each large item is
+    stored separately. `number` is not used here. It makes the calls of two equal nodes differ in
+    the job's log, because such nodes need not have equal results.
     """
     result = node(dict(enumerate(load(inputs))))
     return (
@@ -52,14 +63,15 @@ def _store_if_large(value: Any) -> Any:
 
 
 def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -> Any:
-    """See `grid.dask`."""
+    """Compute `keys` of `graph` and return their values. `grid.dask` documents the options."""
     calls = grid.options(**{name: options.pop(name) for name in _OPTIONS if name in options})
     graph = convert_legacy_graph(
         dict(graph if isinstance(graph, Mapping) else graph.__dask_graph__())
     )
     run = _Run(graph, list(flatten([keys])), calls)
     limit = num_workers or config.get("num_workers", None) or AHEAD_TASKS_MAX
-    # a cache keeps results for later graphs
+    # A user's cache keeps results for later graphs, so we may only install our own cache, which
+    # discards stored results, if there is none.
     if config.get("cache", None) is None and "dask.cache" not in sys.modules:
         options.setdefault("cache", run.results)
     try:
@@ -74,7 +86,7 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
 
 
 def _is_item_access(node: Any) -> bool:
-    """Whether a node takes one item of another node's result."""
+    """Return whether `node` selects one item of another node's result by a constant index."""
     if function_name(node) != "_operator.getitem":
         return False
     whole, index = node.args
@@ -82,7 +94,7 @@ def _is_item_access(node: Any) -> bool:
 
 
 class _Run:
-    """One graph being computed."""
+    """The state of the computation of one graph."""
 
     def __init__(self, graph: dict[Any, Any], wanted: list[Any], calls: Any) -> None:
         self.running: dict[Future[Any], None] = {}
@@ -94,6 +106,10 @@ class _Run:
             self._number(key)
         self._wanted = set(wanted)
         self._read_whole = set(wanted)
+        """The keys whose results are needed as a whole, and not only item by item."""
+        # Number all nodes by a breadth-first search from the wanted keys, which gives the same
+        # numbers in every run. `anonymize` is called only because it appends a node's dependencies
+        # to this list.
         for key in self._number.keys:
             if (node := graph.get(key)) is not None:
                 anonymize(node, self._number, lambda value: value)
@@ -103,7 +119,7 @@ class _Run:
                     self._read_whole.update(node.dependencies)
 
     def loaded(self, keys: Any, values: Any) -> Any:
-        """Return the results of nested lists of keys, as nested tuples."""
+        """Load `values` into the script. Where `keys` has nested lists, return nested tuples."""
         return (
             tuple(map(self.loaded, keys, values))
             if isinstance(keys, list)
@@ -111,7 +127,7 @@ class _Run:
         )
 
     def submit(self, _execute: Any, batch: list[Any]) -> _PoolFuture:
-        """Begin one node, which comes in the form that `get_async` has for pools."""
+        """Start one node. `get_async` calls this as if it were the `submit` method of a pool."""
         ((key, (node, data), *_),) = batch
         future: Future[Any] = Future()
         if isinstance(node, Alias):
@@ -135,7 +151,7 @@ class _Run:
 
 
 class _PoolFuture:
-    """What `get_async` uses of a future."""
+    """An adapter that gives a task's future the interface and result format of Dask's pools."""
 
     def __init__(self, key: Any, future: Future[Any], running: dict[Future[Any], None]) -> None:
         self._key = key
@@ -147,5 +163,6 @@ class _PoolFuture:
 
     def result(self) -> list[Any]:
         future = self._future
-        del self._running[future], self._future  # its callback refers to this object
+        # The future's callback refers to this object, so break the cycle to free the result early.
+        del self._running[future], self._future
         return [(self._key, (future.result(), None), False)]

@@ -1,11 +1,18 @@
-"""Dask's shuffle "disk", with blobs in place of its folder.
+"""Makes Dask's "disk" shuffle work across machines.
 
-It is Dask's default for merges, sorts and groups, and is chosen before a scheduler sees the graph.
-Its tasks append to files in one temporary folder (a partd). On several machines each reader would
-silently miss the rows written elsewhere, and a task that ran twice would add its rows twice.
+The disk shuffle is Dask's default for merges, sorts and groups, and Dask chooses it before a
+scheduler sees the graph. Its tasks append rows to a partd, which is a key-value store in one
+temporary folder. On several machines, each reader would silently miss the rows that were written
+elsewhere. A task that ran twice would also add its rows twice.
 
-Here Dask's own functions get a stand-in for the partd. A writer stores what it appended and returns
-where that is; the barrier lists what the writers returned; a reader loads its share of each.
+`nodes.py` therefore replaces the shuffle's three steps with the functions in this file, which keep
+the rows in blobs (immutable values stored on the grid):
+
+1. A writer splits one input partition into a share for each output partition. It stores the shares
+   in blobs and returns their names.
+2. The barrier collects the results of all writers in a list.
+3. A reader builds one output partition by loading its share from each writer. Readers are
+   identified by the number of their output partition.
 """
 
 from __future__ import annotations
@@ -20,19 +27,22 @@ import grid
 from grid.api.refs import get_shared
 
 BLOB_BYTES_MIN = 4 << 20
-"""Smaller shares of neighbouring readers lie in one blob, or there would be one for each pair of
-tasks.
+"""The shares of consecutive readers are packed into one blob until it reaches this size.
+
+Otherwise a shuffle would create a blob for every pair of a writer and a reader.
 """
 
 
 class Written(list[tuple[int, str, int]]):
-    """One writer's blobs: the last reader, name and size of each. As Refs, all would be fetched for
-    each reader.
+    """The blobs of one writer, each as (the last reader with a share in it, name, size).
+
+    These are plain tuples, because every `grid.Ref` in a reader's arguments would be fetched for
+    it, and a reader needs only one blob of each writer.
     """
 
 
 class _Partd:
-    """What Dask's tasks use of a partd."""
+    """An in-memory substitute for a partd, with the methods that Dask's shuffle tasks call."""
 
     def __init__(self, content: Any = None) -> None:
         self._content = content
@@ -49,6 +59,7 @@ class _Partd:
         self._shares.clear()
 
     def store(self) -> Written:
+        """Store the appended shares in blobs, and return the list of those blobs."""
         written, blob, size = Written(), {}, 0
         for reader in sorted(self._shares):
             blob[reader] = self._shares.pop(reader)
@@ -61,6 +72,7 @@ class _Partd:
 
 
 def _write(write: Any, first: Any, second: Any, readers: Any, _folder: None, *more: Any) -> Written:
+    """Run Dask's function `write` on an in-memory partd, and store the shares that it appends."""
     partd = _Partd()
     write(first, second, readers, partd, *more)
     return partd.store()
@@ -75,6 +87,10 @@ def _bag_barrier(_barrier: Any, *writers: Written) -> list[Written]:
 
 
 def _pieces(writers: list[Written], reader: int, copy: bool) -> Iterator[Any]:
+    """Yield the pieces that the writers stored for `reader`.
+
+    Unless `copy` is true, the pieces may be shared with other tasks and must not be modified.
+    """
     for written in writers:
         at = bisect.bisect_left(written, reader, key=lambda blob: blob[0])
         if at < len(written):
@@ -101,7 +117,11 @@ def _read_bag(
 
 
 FOLDERS = frozenset({"dask.dataframe.shuffle.maybe_buffered_partd", "partd.encode.Encode"})
-"""What makes the folder. It yields None instead, so a step that isn't known here fails."""
+"""The names of the callables with which Dask creates the partd.
+
+Their nodes are replaced by None. A shuffle step that `STEPS` doesn't list then fails, instead of
+silently losing rows.
+"""
 STEPS: dict[str, Callable[..., Any]] = {
     "dask.dataframe.dask_expr._shuffle.DiskShuffle._shuffle_group": _write,
     "dask.dataframe.shuffle.barrier": _frame_barrier,
@@ -110,4 +130,4 @@ STEPS: dict[str, Callable[..., Any]] = {
     "dask.bag.chunk.barrier": _bag_barrier,
     "dask.bag.core.collect": _read_bag,
 }
-"""What is called in place of Dask's functions, with that function as its first argument."""
+"""Our replacement for each of Dask's shuffle functions. It gets the original as first argument."""

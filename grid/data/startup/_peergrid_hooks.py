@@ -1,14 +1,18 @@
-"""Lets programs that never import grid name it as joblib's backend or Dask's scheduler.
+"""Lets a program choose "grid" as joblib's backend or Dask's scheduler without importing `grid`.
 
-`peergrid.pth` imports this when any Python program of the environment starts. So it imports nothing
-until one of the two libraries is loaded, and even then not the package `grid`.
+`peergrid.pth` imports this module at the start of every Python program in the environment, so it
+must be cheap. It only installs an import hook. When the program imports joblib or Dask, the hook
+runs `grid/data/hooks.py`, and even then it doesn't import the package `grid`.
 """
 
 import sys
 
 
 class _Finder:
-    """Finds two modules as the finders after it do, and has "grid" added to their tables."""
+    """An import hook that registers "grid" after `joblib.parallel` or `dask.base` is imported.
+
+    It leaves the search to the other finders, and wraps the loader that they return.
+    """
 
     def find_spec(self, name, path=None, target=None):
         if name not in ("joblib.parallel", "dask.base"):
@@ -21,7 +25,8 @@ class _Finder:
             if hasattr(finder, "find_spec")
         ]
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
-        # other loaders may serve many modules
+        # A SourceFileLoader belongs to one module, so it is safe to patch. Other kinds of loader
+        # may be shared by many modules.
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             loader = spec.loader
 
@@ -35,14 +40,16 @@ class _Finder:
 
 
 def _register(module):
+    """Run `register` from `grid/data/hooks.py`, loading that file by its path."""
     import os
     from importlib import util
 
-    # once imported, it registers itself
+    # If `grid` has been imported, it does the registration itself.
     found = None if "grid" in sys.modules else util.find_spec("grid")
     for folder in getattr(found, "submodule_search_locations", None) or ():
         path = os.path.join(folder, "data", "hooks.py")
-        if os.path.exists(path):  # else the program has a `grid` of its own
+        # The file is missing if the program has an unrelated package named `grid`.
+        if os.path.exists(path):
             spec = util.spec_from_file_location("grid.data.hooks", path)
             hooks = util.module_from_spec(spec)
             spec.loader.exec_module(hooks)

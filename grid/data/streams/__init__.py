@@ -1,6 +1,9 @@
-"""Event-time windows over a file that grows, a folder, a socket or a Kafka topic: `grid.windows`.
+"""`grid.windows`, which aggregates a stream of events by key and by time window.
 
-`stream.py` is the loop, `windowing.py` its arithmetic; the other files are the sources.
+- `stream.py` has the public function and its main loop. Read it first.
+- `windowing.py` assigns events to windows and decides when a window is complete.
+- `files.py`, `kafka.py` and `tcp.py` read the three kinds of source.
+- `batch.py` defines the batch of records that each source returns.
 """
 
 from grid.data.streams.stream import windows

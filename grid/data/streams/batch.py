@@ -1,4 +1,4 @@
-"""What each source of a stream returns."""
+"""The batch of records that a stream's source (files, Kafka or TCP) returns from each read."""
 
 from __future__ import annotations
 
@@ -6,22 +6,29 @@ from collections.abc import Hashable
 from typing import Any, Final, NamedTuple
 
 BATCH_BYTES: Final = 4 << 20
-"""Read at once, and the longest line: enough that the checkpoint after it costs little."""
+"""The approximate maximum size of a batch, which is also the limit on the length of a line.
+
+A checkpoint follows each batch, and at this size its cost is small in comparison.
+"""
 WAIT_S: Final = 2.0
-"""A read waits so long for something new. Then other tasks get its slot."""
+"""The time for which a read waits for new records. It then returns, so that other tasks can run."""
 
 
 class Batch(NamedTuple):
-    """Records that are new. A partition is a part of a source that has an order of its own."""
+    """The records that one read found.
+
+    A partition is a part of the source whose records are in order, such as one file of a folder or
+    one partition of a Kafka topic.
+    """
 
     records: dict[Hashable, list[bytes]]
-    """By partition."""
+    """The new records of each partition."""
     behind: list[Hashable]
-    """The partitions that have more already."""
+    """The partitions that may have further records which this read didn't reach."""
     position: Any = None
-    """Where the next read begins."""
+    """The position at which the next read starts. Each source defines its own format."""
 
 
 def lines_of(data: bytes) -> list[bytes]:
-    """Return the lines that are not empty, without their ends."""
+    """Return the non-empty lines of `data`, without their line endings."""
     return [line for line in data.replace(b"\r\n", b"\n").split(b"\n") if line]

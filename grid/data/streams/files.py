@@ -1,10 +1,20 @@
-"""Reading what is new in a file, a folder or the files of a pattern. It runs as a task.
+"""The file source of `grid.windows`, which reads new lines from a file, a folder or a pattern.
 
-Rules:
-- a line counts once its end is written;
-- a file is known by what was read of it, so it is found again after a rotation by rename or by copy
-  and truncate. One whose content is new is read from its beginning;
-- a single file and what it is rotated to are one partition; in a folder each file is one.
+Each read is a task. It gets a `Position` that says how far each file has been read, and returns the
+new lines with the next position. A line is returned only once its newline has been written, unless
+the stream doesn't follow its source.
+
+The difficulty is log rotation. A log may be renamed, which keeps its inode, or copied and then
+truncated, which doesn't. Neither the name nor the inode therefore identifies a file reliably. We
+identify it by a fingerprint, which is a hash of the start and the end of the bytes read so far. A
+file that matches no known fingerprint is new and is read from its beginning.
+
+For example, suppose that 500 bytes of `app.log` have been read when it is copied to `app.log.1` and
+truncated. The fingerprint then matches `app.log.1`, which continues at byte 500, and `app.log`
+starts again at byte 0.
+
+Records are grouped into partitions, within which they are in order. If the source is a single file,
+that file and its rotated versions form one partition. Otherwise each file is a partition.
 """
 
 from __future__ import annotations
@@ -25,27 +35,33 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 POLL_S: Final = 0.1
 FINGERPRINT_BYTES: Final = 1 << 10
-"""From each end of what was read."""
+"""The number of bytes that a fingerprint hashes at each end of the part that has been read."""
 ROTATED: Final = re.compile(r"[.-]\d[\d._-]*$")
-"""What logrotate and Python's logging add to a name."""
+"""The suffixes that logrotate and Python's `logging` add to the name of a rotated file."""
 COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
 
 
 class Mark(NamedTuple):
-    """How far a file was read. stamp: its size and time then, or None if it had more lines."""
+    """The record of how far one file has been read."""
 
     path: str
     offset: int
     fingerprint: bytes
     stamp: tuple[int, int] | None
+    """The file's size and modification time at that read, or None if the read stopped early."""
 
 
 class Position(NamedTuple):
-    """Marks by inode, the machine that made them, and the inode of the source's folder there."""
+    """The record of how far all files of the source have been read."""
 
     marks: dict[int, Mark]
+    """The mark of each file, by its inode."""
     machine: str
+    """The host name of the machine that did the read."""
     folder: int
+    """The inode of the source's folder. Another machine may continue only if it sees the same
+    inode.
+    """
 
 
 class _MovedError(Exception):
@@ -53,7 +69,11 @@ class _MovedError(Exception):
 
 
 def read(source: str, follow: bool, position: Position | None) -> Batch:
-    """Return the next lines, after a short wait if there are none. Raises OSError, ValueError."""
+    """Return the next lines of `source`. If `follow` is true, wait up to `WAIT_S` for some.
+
+    Raises OSError if the source is missing or lost unread lines, ValueError for a compressed file
+    or an overlong line, and GridError if the sandbox hides the source.
+    """
     deadline_s = time.monotonic() + WAIT_S
     while True:
         with contextlib.suppress(_MovedError):
@@ -65,7 +85,10 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
 
 
 def poll(source: str, follow: bool, position: Position | None) -> Batch:
-    """As `read`, without waiting."""
+    """Return the next lines of `source` without waiting.
+
+    Raises the same errors as `read`, and `_MovedError` if a rotation interfered with the read.
+    """
     single = os.path.isfile(source) or not (os.path.isdir(source) or glob.has_magic(source))
     machine, folder = os.uname().nodename, _folder_of(source)
     session = attached()
@@ -96,6 +119,8 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         batch = _read_all(listed, position, after, source if single else "", follow)
     except FileNotFoundError:
         raise _MovedError from None
+    # List the files again. If one was renamed, replaced or truncated during the read, the batch may
+    # mix the contents of different files and must be discarded.
     again = _list(source, single)
     known = position.marks if position is not None else {}
     if any(status.st_ino in known and path not in listed for path, status in again.items()) or any(
@@ -115,11 +140,16 @@ def _read_all(
     single: str,
     follow: bool,
 ) -> Batch:
+    """Read one batch from the `listed` files, starting at `before` and adding new marks to `after`.
+
+    `single` is the source's path if the source is a single file, and is empty otherwise.
+    """
     offsets = _offsets(listed, before.marks if before is not None else {})
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
-    # The first look only notes which files there are. That is small enough for the log itself, so a
-    # replay begins with the same files even if they were rotated since.
+    # The first read returns no lines and only records which files exist. Such a small result is
+    # kept in the job's log itself, so a restarted script begins with the same files even if they
+    # have been rotated since.
     room = 0 if before is None else BATCH_BYTES
     for path, offset in offsets.items():
         status = listed[path]
@@ -128,7 +158,8 @@ def _read_all(
             after.marks[status.st_ino] = old._replace(path=path)
             continue
         if before is None and single and path != single:
-            offset = status.st_size  # it was rotated before the stream began
+            # Skip this file, because it was rotated before the stream began.
+            offset = status.st_size
         data = _bytes(path, offset, min(room, status.st_size - offset))
         more = offset + len(data) < status.st_size
         if more or follow:
@@ -151,8 +182,10 @@ def _read_all(
 
 
 def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[str, int]:
-    """Return where each file goes on. Raises OSError if one has gone with lines that weren't
-    read.
+    """Return the offset at which reading continues in each of the `listed` files.
+
+    A file is matched with a mark first by its inode, and otherwise by its name without the rotation
+    suffix. Raises OSError if a file that was known to have unread lines has disappeared.
     """
     found: dict[str, int] = {}
     left = dict(marks)
@@ -178,7 +211,9 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
                 or original not in listed
                 or _fingerprint(original, size) != _fingerprint(path, size)
             ):
-                found[path] = 0  # else it is a copy whose original is not truncated yet
+                # The file is new. The condition excludes a rotated copy whose original has not been
+                # truncated yet, because its lines would be read twice.
+                found[path] = 0
     for mark in left.values():
         if mark.stamp is None:
             raise OSError(
@@ -189,7 +224,10 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
 
 
 def _list(source: str, single: bool) -> dict[str, os.stat_result]:
-    """Return the source's files, each under one name, the oldest first."""
+    """Return the status of each of the source's files, by path and with the oldest file first.
+
+    A file with several names is listed once. Raises ValueError if a file is compressed.
+    """
     if single:
         paths = [
             source,
@@ -218,6 +256,7 @@ def _list(source: str, single: bool) -> dict[str, os.stat_result]:
 
 
 def _folder_of(source: str) -> str:
+    """Return the folder that contains the source's files, without any wildcards."""
     folder = source if os.path.isdir(source) else os.path.dirname(source)
     while glob.has_magic(folder) and not os.path.isdir(folder):
         folder = os.path.dirname(folder)
@@ -234,6 +273,7 @@ def _bytes(path: str, offset: int, size: int) -> bytes:
 
 
 def _fingerprint(path: str, offset: int) -> bytes:
+    """Return a hash that identifies the first `offset` bytes of a file by their start and end."""
     size = min(offset, FINGERPRINT_BYTES)
     return hashlib.blake2b(
         _bytes(path, 0, size) + _bytes(path, offset - size, size), digest_size=8

@@ -1,7 +1,7 @@
-"""Reading a Kafka topic from given offsets, with confluent-kafka. It runs as a task.
+"""The Kafka source of `grid.windows`. Each read is a task that uses the package confluent-kafka.
 
-The offsets are part of the job's checkpoint and are never committed to the broker: so they can't
-get out of step with what was shown.
+The offsets are never committed to the broker. They are saved in the job's checkpoint together with
+the windows, so after a failure the offsets and the windows always agree.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch
 
 CONNECT_S: Final = 15.0
 RECONNECT_S: Final = 300.0
-"""For brokers that have answered before: they may be restarting."""
+"""The connection timeout after the first read. It is long because the brokers may be restarting."""
 MESSAGES_MAX: Final = 1_000
-"""Taken from the client at once."""
+"""The largest number of messages that one call takes from the Kafka client."""
 POLL_S: Final = 0.05
 SETTINGS: Final = {
-    "group.id": "peergrid",  # the client wants one, though it joins no group
+    # The client requires a group id, although it never joins a group.
+    "group.id": "peergrid",
     "enable.auto.commit": False,
     "enable.partition.eof": True,
     "auto.offset.reset": "error",
@@ -34,7 +35,14 @@ SETTINGS: Final = {
 
 
 def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
-    """Return the next messages' values. Raises OSError, ValueError, ModuleNotFoundError."""
+    """Return the values of the next messages of the topic at `url`.
+
+    `position` maps partitions to offsets, and a partition that it lacks is read from its beginning.
+    If `follow` is true and there are no new messages, wait up to `WAIT_S` for some.
+
+    Raises ValueError for a malformed URL, ModuleNotFoundError without confluent-kafka, and OSError
+    if the topic can't be read.
+    """
     parts = urlsplit(url)
     topic = parts.path.strip("/")
     if not parts.netloc or not topic:
@@ -65,6 +73,7 @@ def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
 
 
 def _consume(client: Any, consumer: Any, offsets: dict[int, int], follow: bool) -> Batch:
+    """Collect one batch from `consumer`, and advance `offsets` past its messages."""
     records: dict[Hashable, list[bytes]] = {}
     behind, size, began_s = dict.fromkeys(offsets), 0, time.monotonic()
     while size < BATCH_BYTES and (behind or (follow and not records)):

@@ -1,8 +1,15 @@
-"""`grid.windows`: read a batch, aggregate it in tasks, make a checkpoint, hand out what is
-complete.
+"""`grid.windows` and its main loop, which runs in the user's script.
 
-The checkpoint comes before the windows are handed out and has them in it. So nothing that the
-script shows depends on what the source would answer a second time.
+Each round of the loop has four steps:
+
+1. Read a batch of records from the source.
+2. Parse and aggregate the records in parallel tasks.
+3. Save a checkpoint, from which another machine can continue if this one fails (a takeover).
+4. Yield the windows that are complete.
+
+A source may return different records when it is read a second time. The checkpoint therefore
+contains the complete windows and is saved before they are yielded. After a takeover, the script
+sees exactly the same windows again.
 """
 
 from __future__ import annotations
@@ -30,19 +37,21 @@ from grid.data.streams.batch import Batch
 from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, seconds
 
 CHUNK_RECORDS: Final = 4_000
-"""For one task: some tens of milliseconds."""
+"""The number of records that one task aggregates, which takes some tens of milliseconds."""
 UNSAVED_BATCHES_WARN: Final = 200
-"""Then a stream without checkpoints says that the job's record keeps all of it."""
+"""The number of batches after which a stream without checkpoints warns that the job's log grows."""
 
 
 @dataclass
 class _Progress:
-    """All that a stream needs to go on. complete: windows that are to be handed out."""
+    """The state of a stream, as it is saved in a checkpoint."""
 
     position: Any = None
     open: OpenWindows = field(default_factory=OpenWindows)
     complete: list[Window] = field(default_factory=list)
+    """The windows that the latest batch completed. They are yielded after the checkpoint."""
     late_told: int = 0
+    """The number of late events that the latest warning reported."""
 
 
 def windows(
@@ -59,23 +68,38 @@ def windows(
     tags: Iterable[str] = (),
     encoding: str | None = "utf-8",
 ) -> Iterator[Window]:
-    """Yield a `Window` for each key and span of time that has events, once it is complete.
+    """Aggregate a stream of events, and yield a `Window` for each key and time window.
 
-    source: a file, folder or pattern, "tcp://HOST:PORT" or "kafka://HOST:PORT/TOPIC". parse: turns
-    a line or message into (time, key, value), or None to skip it; times are seconds or datetimes.
-    size, slide: a window is `size` seconds long, and one begins every `slide` (default: `size`).
-    lateness: seconds by which events may be out of order; later ones are counted on stderr. reduce:
-    combines two values into a new one, and must be associative.
+        for window in grid.windows("/var/log/app.log", parse, size=60, state={}):
+            print(window.start, window.key, window.count, window.value)
 
-    state: a dict with everything that your loop keeps from one window to the next, `{}` if nothing.
-    With it the stream makes checkpoints, and the dict is restored in place after a takeover.
-    Without it the job's record keeps the whole stream.
+    A window is yielded once an event arrives whose time is at least `lateness` past the window's
+    end. Windows without events are never yielded.
 
-    follow=False ends at the source's present end; `until` ends after the windows up to that time.
-    tags: of the peers that can read the source. encoding=None hands bytes to `parse`.
+    - `source` is the path of a file or folder, a glob pattern, `"tcp://HOST:PORT"` or
+      `"kafka://HOST:PORT/TOPIC"`.
+    - `parse` turns one line or message into `(time, key, value)`, or returns None to skip it. The
+      time is a number of seconds since 1970 or a `datetime`. A `datetime` without a time zone is
+      taken as UTC.
+    - `size` is the length of a window, in seconds or as a `timedelta`.
+    - `slide` is the time from the start of one window to the start of the next. It defaults to
+      `size`, and a smaller value makes windows overlap.
+    - `lateness` is the time by which events may be out of order. An event that arrives too late for
+      a window is left out of it, and stderr reports the number of such events.
+    - `reduce` combines two values into a new one, and must be associative. The default adds them.
+    - `state` is a dict that holds everything your loop keeps from one window to the next. Pass `{}`
+      if it keeps nothing. With `state`, the stream saves checkpoints, and the dict is restored in
+      place when another machine takes the job over. Without it, the job's log keeps the whole
+      stream. A TCP source requires `state`.
+    - `follow` makes the stream wait for new events. With `follow=False`, the stream stops at the
+      source's current end and yields all remaining windows.
+    - `until` is an event time. The stream stops after the last window that ends at or before it.
+    - `tags` restricts reading files or Kafka to the machines that have all of these tags.
+    - `encoding` is used to decode each record for `parse`, and invalid bytes are replaced. With
+      `encoding=None`, `parse` receives bytes.
 
-    Raises ValueError for wrong arguments; while it runs, OSError if the source can't be read, and
-    what `parse` and `reduce` raise.
+    The call raises ValueError for invalid arguments. Iterating raises OSError if the source can't
+    be read, and any exception that `parse` or `reduce` raises.
     """
     rules = Rules(
         _duration(size),
@@ -99,10 +123,14 @@ def windows(
 
 
 Source = contextlib.AbstractContextManager[Callable[[Any], Batch]]
-"""Gives a function that reads from a position on; None is the beginning."""
+"""A context manager that provides a function from a position to the next batch.
+
+The position None means the beginning of the source.
+"""
 
 
 def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source:
+    """Return the reader for `source`. `saved` says whether the stream makes checkpoints."""
     read: Callable[[str, bool, Any], Batch] = files.read
     if source.startswith("tcp://"):
         if not saved:
@@ -122,7 +150,8 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         and (session := attached()) is not None
         and unsent_messages.is_session(session.setup)
     ):
-        # a notebook's own file
+        # After `grid.connect`, a relative path names a file on the user's machine, so by default
+        # only that machine's peer reads it.
         source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)
     elif (
         follow
@@ -142,6 +171,7 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
 def _run(
     source: Source, rules: Rules, state: dict[Any, Any] | None, follow: bool, until_s: float
 ) -> Iterator[Window]:
+    """Run the stream's main loop. If there is a checkpoint, restore it and continue from there."""
     progress, loop = _Progress(), None
     if state is not None:
         loop = Loop((progress, state))
@@ -169,8 +199,10 @@ def _run(
 
 
 def _may_save(variables: LoopState, source: Source) -> bool:
-    """Warn of a variable that a checkpoint would lose. A socket needs its checkpoints all the
-    same.
+    """Return whether to save a checkpoint, and warn if the user's loop keeps state outside `state`.
+
+    A takeover from a checkpoint would reset such a variable, so the stream then skips its
+    checkpoints. A socket is the exception, because it can't be read again and so depends on them.
     """
     needed = isinstance(source, tcp.Socket)
     if name := variables.forgotten():
@@ -183,6 +215,7 @@ def _may_save(variables: LoopState, source: Source) -> bool:
 
 
 def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> None:
+    """Aggregate `batch` in tasks, and update the position and the windows in `progress`."""
     starts = [
         (partition, at)
         for partition, records in batch.records.items()
@@ -200,13 +233,14 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
 
 
 def _report_late(progress: _Progress, ended: bool) -> None:
-    """Say how many events were late: at the first, each time they have doubled, and at the end."""
+    """Print the number of late events at the first one, whenever it has doubled, and at the end."""
     late = progress.open.late
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):
         progress.late_told = late
+        so_far = "" if ended else " so far"
         events = "1 event" if late == 1 else f"{late:,} events"
         print(
-            f"grid: {events} came too late for a window{'' if ended else ' so far'}: raise lateness=",
+            f"grid: {events} came too late for a window{so_far}: raise lateness=",
             file=sys.stderr,
         )
 

@@ -1,7 +1,10 @@
-"""Reading lines from a TCP server. The script's own process is the client, as tasks come and go.
+"""The TCP source of `grid.windows`, which reads lines from a server.
 
-A socket has no positions: what was sent and is in no checkpoint yet is lost with the connection.
-The user is told each time that may have happened.
+The connection must outlive any single task, so this source runs in the script's own process.
+
+A socket can't be rewound. If the connection or the script's machine is lost, so are the lines that
+were sent but not yet saved in a checkpoint. The source warns on stderr whenever that may have
+happened.
 """
 
 from __future__ import annotations
@@ -17,11 +20,17 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 CONNECT_S: Final = 10.0
 RECONNECTS_MAX: Final = 150
-"""WAIT_S apart: five minutes, in which a server can be restarted."""
+"""The number of attempts to reconnect. At `WAIT_S` apart, they give a server five minutes to
+restart.
+"""
 
 
 class Socket:
-    """A source. Its position only says whether it was connected before."""
+    """A context manager that provides the function which reads the next batch from a TCP server.
+
+    The source has one partition, 0. Its position is True once it has connected, which tells a
+    restarted script that it is reconnecting.
+    """
 
     def __init__(self, url: str, follow: bool) -> None:
         parts = urlsplit(url)

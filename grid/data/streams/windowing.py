@@ -1,11 +1,19 @@
-"""Sorting events into windows by their own time, and deciding when a window is complete.
+"""Assigns the events of a stream to time windows, and decides when a window is complete.
 
-Rules:
-- window number k is [k * slide, k * slide + size), in seconds since 1970;
-- an event misses a window if one before it in its partition was `lateness` past the window's end.
-  That doesn't depend on where batches and chunks are cut;
-- windows close by the latest time seen, but wait for partitions that have unread records.
-No I/O, no clock.
+Tasks call `aggregate` on chunks of consecutive records, and the script merges their results in
+`OpenWindows`. This module does no I/O and never reads the clock, since all times are those of the
+events.
+
+- Window number k covers [k * slide, k * slide + size), in seconds since 1970.
+- Events are in order only within a partition, such as one file of a folder. An event is too late
+  for a window if an earlier event of its partition was at least `lateness` past the window's end.
+  This rule doesn't depend on how the records are divided into batches and chunks.
+- A window is complete when the watermark reaches its end, and it accepts no events after that. The
+  watermark is the latest event time minus `lateness`. While some partitions have unread records,
+  the slowest of them sets the watermark instead.
+
+For example, take a size of 60 and a lateness of 5. After an event at time 64, the window [0, 60)
+still accepts an event at 58. An event at 65 completes that window.
 """
 
 from __future__ import annotations
@@ -19,8 +27,14 @@ from typing import Any, NamedTuple
 
 @dataclass(frozen=True)
 class Window:
-    """The `count` events of one `key` with times in [start, end), in seconds since 1970, and what
-    their values reduce to."""
+    """The aggregated events of one key in one time window, as `grid.windows` yields them.
+
+    - `start` and `end` are the window's bounds in seconds since 1970. The window includes `start`
+      and excludes `end`.
+    - `key` is the key that `parse` returned for these events.
+    - `count` is the number of events.
+    - `value` is the result of combining the events' values with `reduce`.
+    """
 
     start: float
     end: float
@@ -30,7 +44,7 @@ class Window:
 
 
 class Rules(NamedTuple):
-    """What `grid.windows` was asked for."""
+    """The arguments of `grid.windows` that determine how records are parsed and aggregated."""
 
     size_s: float
     slide_s: float
@@ -40,22 +54,30 @@ class Rules(NamedTuple):
     encoding: str | None
 
     def end_s(self, number: int) -> float:
-        """Return where a window ends."""
+        """Return the end time of the window with this number."""
         return number * self.slide_s + self.size_s
 
 
 @dataclass(slots=True)
 class Cell:
-    """Events of one key in one window. firsts: how many of them are in no earlier window."""
+    """The aggregate of one key's events in one window."""
 
     count: int
     firsts: int
+    """The number of these events that belong to no earlier window.
+
+    Windows may overlap, and this number lets a late event be counted only once.
+    """
     value: Any
 
 
 @dataclass
 class Partial:
-    """The windows of a chunk of records, by number and key."""
+    """The result of aggregating one chunk of records.
+
+    `cells` is indexed by window number and key, `latest_s` is the latest event time in the chunk,
+    and `late` counts the events that were too late for a window.
+    """
 
     cells: dict[tuple[int, Any], Cell] = field(default_factory=dict)
     latest_s: float = -math.inf
@@ -63,7 +85,10 @@ class Partial:
 
 
 def aggregate(rules: Rules, records: list[bytes]) -> Partial:
-    """Return the windows of consecutive records. Raises what `parse` and `reduce` raise."""
+    """Parse and aggregate consecutive records of one partition. This function runs as a task.
+
+    Exceptions from the user's `parse` and `reduce` propagate.
+    """
     found = Partial()
     cells, overlap = found.cells, rules.size_s / rules.slide_s
     for record in records:
@@ -99,7 +124,7 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
 
 
 def seconds(time: float | datetime) -> float:
-    """Return seconds since 1970. A time without a zone is UTC, so that all machines agree."""
+    """Return `time` in seconds since 1970. A naive datetime is UTC, so that all machines agree."""
     if isinstance(time, datetime):
         return (time if time.tzinfo else time.replace(tzinfo=UTC)).timestamp()
     return float(time)
@@ -107,16 +132,19 @@ def seconds(time: float | datetime) -> float:
 
 @dataclass
 class OpenWindows:
-    """The windows that end after the watermark. late: how many events have missed a window."""
+    """The incomplete windows of a stream, which are those that end after the watermark."""
 
     watermark_s: float = -math.inf
     late: int = 0
+    """The number of events so far that were too late for at least one window."""
     _cells: dict[int, dict[Any, Cell]] = field(default_factory=dict)
+    """The cells, by window number and then by key."""
     _latest_s: float = -math.inf
     _partitions_s: dict[Hashable, float] = field(default_factory=dict)
+    """The latest event time of each partition that is being read."""
 
     def add(self, rules: Rules, partition: Hashable, partial: Partial) -> None:
-        """Take in a partition's next chunk."""
+        """Merge the aggregate of the next chunk of `partition` into the windows."""
         before_s = self._partitions_s.get(partition, -math.inf)
         closed_s = max(self.watermark_s, before_s - rules.lateness_s)
         self.late += partial.late
@@ -130,8 +158,10 @@ class OpenWindows:
         self._latest_s = max(self._latest_s, partial.latest_s)
 
     def close(self, rules: Rules, behind: Iterable[Hashable], ended: bool) -> list[Window]:
-        """Return the windows that are complete now, by time and key; all if the source has
-        ended.
+        """Advance the watermark, then remove and return the complete windows, by time and key.
+
+        `behind` lists the partitions that have unread records. If `ended` is true, the source has
+        ended and every window is complete.
         """
         self._partitions_s = {
             partition: self._partitions_s.get(partition, -math.inf) for partition in behind
@@ -154,4 +184,5 @@ def _in_order(keys: list[Any]) -> list[Any]:
     try:
         return sorted(keys)
     except TypeError:
-        return keys  # as they first came
+        # Keys that can't be compared stay in their order of arrival.
+        return keys
