@@ -96,6 +96,7 @@ class LayerBuilder:
         self._next = _Record()
         self._bytes = 0
         self._own: dict[str, int] = {}
+        """The fingerprint of each file that this process itself has changed, by name."""
         self._written = written(layers)
         """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
 

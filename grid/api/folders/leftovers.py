@@ -1,15 +1,27 @@
-"""Files that a job leaves in its sandboxes' /tmp and home come home in a folder of their own.
+"""Returns the files that a job leaves in its sandboxes' /tmp and home to the user.
 
-The script's process gathers what tasks' results bring (`private.py`), and at its end adds what its
-own sandbox holds. Rules:
+A job runs in one sandbox on each machine, and each sandbox has its own /tmp and home, which are
+deleted with it. Workers therefore attach the files that tasks leave there to the tasks' results
+(`private.py` explains how). This module runs in the script's process and reassembles those files in
+a temporary folder, with one copy for each file and sandbox. When the script ends, the copies and
+the files in the script's own sandbox are placed in `grid-outside/` in the working folder. For
+example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
-- nothing is written outside the working folder, and nothing under a hidden name;
-- if machines have different files of one name, all are kept, but for one that is only the beginning
-  of another;
-- what the script removes is gone everywhere. So is what a task removes, unless another one is known
-  to have written it, or it changed in a later call;
-- bytes that a result names but that can't be had are an error. Those that none names were written
-  by runs that don't count.
+Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
+of bytes its task may have written, and normally includes those bytes. A stated range that never
+arrives is an error. Bytes that no result states were written by a run whose result was discarded,
+so they are cut out of the file.
+
+Further rules:
+
+- Nothing is written outside the working folder or under a hidden name. A name such as `.config`
+  becomes `_.config`.
+- If machines have different files of the same name, all are kept, as NAME, NAME.~1~ and so on. A
+  file that is only a prefix of another one is dropped, unless a finished task is known to have
+  written it.
+- A file that the script removes counts as removed on all machines.
+- The same holds for a file that a task removes, unless another task is known to have written the
+  file, or the file changed in a later call.
 """
 
 from __future__ import annotations
@@ -40,35 +52,50 @@ from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"
 BYTES_MAX: Final = 1 << 30
-"""Half of what a job may leave in all: its other files must still fit."""
+"""The total size of the files that are delivered. It is half of the limit on a job's output files,
+so that the job's other files still fit.
+"""
 SHOWN_MAX: Final = 3
+"""The number of files that a message lists by name."""
 REMOVALS_MAX: Final = 10_000
-"""Remembered for news that is yet to come, which is that of tasks that ran at about the same
-time.
+"""The most removals that are remembered for results that have yet to arrive.
+
+Older removals can be forgotten, because such results come from tasks that ran at about the same
+time as the removal.
 """
 
 Ranges: TypeAlias = tuple[Range, ...]
+"""Sorted, disjoint byte ranges. They are plain tuples because checkpoints pickle them."""
 
 
 @dataclass
 class _Copy:
-    """The latest version of one sandbox's file, and where its bytes are kept."""
+    """The local copy of one file of another sandbox.
+
+    This class is pickled in checkpoints, so its name and fields must not change.
+    """
 
     version: Version
+    """The latest version that a result has reported."""
     path: str
-    call: int  # with whose results its last change came
+    """The temporary file that holds the received bytes, each at its original offset."""
+    call: int
+    """The number of the call whose results included the file's last change."""
     named: Ranges = ()
+    """The byte ranges that results have stated, with or without their data."""
     arrived: Ranges = ()
+    """The byte ranges whose data has been received."""
     held: bool = False
+    """True if a finished task is known to have written the file."""
     removed: bool = False
 
     def begins(self, path: str) -> bool:
-        """Whether that file begins with all of this one."""
+        """Return True if this file's contents are a prefix of the file at `path`."""
         data, size = memoryview(changes.read(path)), self.version.size
         return len(data) >= size and zlib.crc32(data[:size]) == self.version.checksum
 
     def close_gaps(self) -> bool:
-        """Leave only the bytes that have arrived. Return whether there were others."""
+        """Cut the bytes that never arrived out of the file. Return True if there were any."""
         if self.arrived == tuple(RangeSet([(0, self.version.size)])):
             return False
         with open(self.path, "r+b") as file:
@@ -79,23 +106,34 @@ class _Copy:
 
 
 class Leftovers:
-    """What other sandboxes than this process's hold."""
+    """The files that tasks have left in other sandboxes than this process's own.
+
+    A file is identified by a name that is the same on all machines, such as "tmp/a.csv".
+    """
 
     def __init__(self, sandboxed: bool = False) -> None:
         self._sandboxed = sandboxed
         self._cleanup = contextlib.ExitStack()
-        self._copies: dict[str, dict[str, _Copy]] = {}  # by name and sandbox
-        # by name: the last call to remove it, and when (ns) that was heard
+        self._copies: dict[str, dict[str, _Copy]] = {}
+        """The copies by file name, and then by sandbox ID."""
         self._removals: dict[str, tuple[int, int]] = {}
-        self._own: dict[str, tuple[int, bool]] = {}  # of this sandbox's files: `call` and `held`
+        """The last call that removed each name, and the time in ns when that report arrived."""
+        self._own: dict[str, tuple[int, bool]] = {}
+        """The equivalents of `_Copy.call` and `_Copy.held` for the files in this process's
+        sandbox.
+        """
         self._count = 0
         self._warned = False
-        # results are read by several threads, and finalizers remove files
+        # Several threads may read results. The lock is reentrant because a finalizer may remove a
+        # file while the lock is held.
         self._lock = threading.RLock()
         self._store = ""
 
     def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:
-        """Take in news of a file, in any order."""
+        """Record one change from a result of the call numbered `call`. Any order is allowed.
+
+        `own_sandbox` is the ID of this process's sandbox, whose files need no copy.
+        """
         if not change.before:
             self._note_removal(change.name, call)
             return
@@ -108,6 +146,8 @@ class Leftovers:
             copies = self._copies.setdefault(version.name, {})
             copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
             copy.held |= version.held
+            # A newer base means that the file was rewritten, so the bytes received so far are
+            # stale.
             if version.base > copy.version.base:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
@@ -121,14 +161,17 @@ class Leftovers:
             if version.base == copy.version.base and version.size >= 0:
                 copy.named = tuple(RangeSet([*copy.named, (version.start, version.size)]))
                 mode = version.mode & 0o777 | 0o600
-                with contextlib.suppress(OSError):  # then it isn't whole, which is told
+                # If the write fails, the range stays missing, and `deliver` reports the file as
+                # lost.
+                with contextlib.suppress(OSError):
                     with open(os.open(copy.path, os.O_WRONLY | os.O_CREAT, mode), "wb") as file:
                         file.seek(start := version.size - len(change.data))
                         file.write(change.data)
                     copy.arrived = tuple(RangeSet([*copy.arrived, (start, version.size)]))
 
     def _new_path(self) -> str:
-        # TMPDIR is in the workspace, and /tmp would come home
+        # In a sandbox, use TMPDIR, which is in the job's workspace. Copies under /tmp would be
+        # mistaken for the job's own files.
         if not self._store and self._sandboxed:
             self._store = tempfile.mkdtemp(prefix="grid-")
             self._cleanup.callback(changes.remove, self._store)
@@ -138,14 +181,18 @@ class Leftovers:
         return f"{self._store}/{self._count}"
 
     def save(self, store: Callable[[str], Any]) -> list[Any]:
-        """Return all that `restore` needs. No call is under way. store: returns what stands for a
-        file's content.
+        """Return the state for a checkpoint. No call may be in progress.
+
+        `store` takes the path of a file, saves the file, and returns a value that represents it.
         """
-        # calls are numbered anew
+        # A resumed script numbers its calls from 0 again.
         return [(replace(copy, call=0), store(copy.path)) for copy in self._remaining()]
 
     def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
-        """Go on from what another run has saved. write: undoes `store`, at a new path."""
+        """Replace the current state with the result of an earlier `save`.
+
+        `write` takes a new path and a value that `store` returned, and recreates the file there.
+        """
         with self._lock:
             self._cleanup.close()
             self._store, self._copies, self._removals = "", {}, {}
@@ -164,7 +211,7 @@ class Leftovers:
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
 
     def _remaining(self, below: str = "") -> list[_Copy]:
-        """Apply tasks' removals to the files at or below a name, and return the rest of them."""
+        """Apply tasks' removals to the copies at or below the name `below`, and return the rest."""
         with self._lock:
             start = below and f"{below}/"
             names = (
@@ -185,6 +232,11 @@ class Leftovers:
             return [copy for copy in copies if not copy.removed]
 
     def _is_removed(self, name: str, call: int, changed_ns: int = 0) -> bool:
+        """Return True if a task has removed `name` or a folder around it.
+
+        A removal counts only if it came from call number `call` or a later one, and if it was
+        reported after the time `changed_ns`.
+        """
         while name:
             if (
                 (removal := self._removals.get(name))
@@ -196,8 +248,11 @@ class Leftovers:
         return False
 
     def is_scratch(self, name: str, path: str) -> bool:
-        """Return whether a task has removed this sandbox's file elsewhere, since it last changed
-        here.
+        """Return True if a file in this process's sandbox should not be delivered.
+
+        That is the case if the file no longer exists. It is also the case if a task removed the
+        same name after the file last changed, and no finished task is known to have written the
+        file.
         """
         call, held = self._own.get(name, (0, False))
         try:
@@ -207,26 +262,36 @@ class Leftovers:
         return not held and self._is_removed(name, call, changed_ns)
 
     def remove(self, name: str) -> None:
-        """The script has removed this file or folder."""
+        """Mark all copies at or below `name` as removed, because the script has removed that
+        name.
+        """
         for copy in self._remaining(name):
             copy.removed = True
-            if not self._warned:  # it may have read its own machine's part, and taken that for all
+            # The script may have read only its own machine's files, and assumed that it had all.
+            if not self._warned:
                 self._warned = True
                 _warn(
-                    f"the script removed {listed([name])}, and couldn't see what other machines had written there"
+                    f"the script removed {listed([name])}, "
+                    "and couldn't see what other machines had written there"
                 )
 
     def names(self, below: str = "") -> list[str]:
-        """Return the names of the files that weren't removed: all, or those at or below a name."""
+        """Return the names of the files that weren't removed, optionally only at or below
+        `below`.
+        """
         return [copy.version.name for copy in self._remaining(below)]
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
-        """Put all into the working folder, with these files (name → path), and say so. Raises
-        GridError.
+        """Place all files in `grid-outside/` below `workdir`, and print a summary.
+
+        `own` maps the names of the files in this process's sandbox to their paths. Raises GridError
+        if a file can't be written. If some files are lost or too large, it delivers the others and
+        then raises GridError.
         """
         try:
             _close(own.values())
-            held = {f"/{name}" for name in open_inodes("/").values()}  # by C libraries
+            # Python's streams are closed, so any file that is still open belongs to C code.
+            held = {f"/{name}" for name in open_inodes("/").values()}
             if names := [name for name, path in own.items() if path in held]:
                 _warn(f"the script didn't close {listed(names)}: what comes home may be incomplete")
             self._deliver(own, workdir)
@@ -251,12 +316,13 @@ class Leftovers:
             if (not copy.held or copy.version.size in map(os.path.getsize, paths)) and any(
                 map(copy.begins, paths)
             ):
-                continue  # it is the same, or its run was cut short
+                # The copy is a duplicate, or the partial output of an interrupted run.
+                continue
             if copy.named == copy.arrived:
                 found[name] = [*paths, copy.path]
                 if copy.close_gaps():
                     cut.add(name)
-            # else its task has run again elsewhere
+            # If a file of the same size has arrived, the task has run again on another machine.
             elif copy.version.size not in map(os.path.getsize, paths):
                 lost.add(name)
         room_bytes = BYTES_MAX
@@ -270,28 +336,35 @@ class Leftovers:
         _copy_out(found, workdir)
         if found:
             _warn(
-                f"a sandbox has its own /tmp and ~, empty at first; what the job left there is in {FOLDER}/: {listed(found)}"
+                "a sandbox has its own /tmp and ~, empty at first; "
+                f"what the job left there is in {FOLDER}/: {listed(found)}"
             )
         if several:
             _warn(
-                f"several machines each wrote their own {listed(several)}; those that differ are kept as NAME.~1~ and so on"
+                f"several machines each wrote their own {listed(several)}; "
+                "those that differ are kept as NAME.~1~ and so on"
             )
         if cut:
             _warn(
-                f"{listed(cut)} may come home in pieces, as tasks that appended to it ran again or the script resumed"
+                f"{listed(cut)} may come home in pieces, "
+                "as tasks that appended to it ran again or the script resumed"
             )
         if lost:
             how = "write results to a relative path, and remove the rest or make it with tempfile"
             raise GridError(
-                f"{listed(lost)} stayed in a sandbox, too large to bring home or on a machine that is gone: {how}"
+                f"{listed(lost)} stayed in a sandbox, "
+                f"too large to bring home or on a machine that is gone: {how}"
             )
 
 
 def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
-    """Copy each name's files. One machine's file may have the name of another one's folder."""
+    """Copy the files in `found`, which lists the source paths of each name, to `grid-outside/`.
+
+    A file gets a suffix such as `.~1~` if its name is taken by another machine's file or folder.
+    """
     shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
     taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
-    # so that a real NAME.~1~ keeps its name
+    # Reverse order handles a file that is really called NAME.~1~ before NAME's copies.
     for name, paths in sorted(shown.items(), reverse=True):
         names = (name + f".~{number}~" * bool(number) for number in itertools.count())
         for path in paths:
@@ -302,7 +375,7 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
 
 
 def listed(names: Iterable[str]) -> str:
-    """Return a few of these names, as the paths that the script has used."""
+    """Format the first few of these names for a message, as paths such as /tmp/a or ~/a."""
     paths = sorted(f"~{name[4:]}" if name.startswith("home/") else f"/{name}" for name in names)
     return ", ".join(paths[:SHOWN_MAX]) + f" and {len(paths) - SHOWN_MAX} more" * (
         len(paths) > SHOWN_MAX
@@ -314,12 +387,14 @@ def _warn(text: str) -> None:
 
 
 def _close(paths: Iterable[str]) -> None:
-    """Close those that the script has left open, outer layers first. Python would do it only after
-    they were copied.
+    """Close the streams that the script has left open on these paths, outer wrappers first.
+
+    Python itself would flush them only at exit, after the files have been copied.
     """
     wanted, streams = set(paths), []
     for thing in gc.get_objects() if wanted else ():
-        with contextlib.suppress(Exception):  # it is closed, or of a class of the script's
+        # A closed stream raises an error, and the script's own classes may raise anything.
+        with contextlib.suppress(Exception):
             is_stream = issubclass(type(thing), io.IOBase)
             if is_stream and thing.fileno() > 2 and path_of(thing.fileno()) in wanted:
                 streams.append(thing)
@@ -331,5 +406,6 @@ def _close(paths: Iterable[str]) -> None:
     }
     for stream in sorted(streams, key=lambda stream: layers.get(type(stream), 1)):
         stream.close()
-    if streams:  # the script may have redirected them there
+    # The script may have redirected its output to one of the files that were just closed.
+    if streams:
         sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__

@@ -1,11 +1,18 @@
-"""Files that tasks write outside the job's folder, on another machine than the submitter's.
+"""Tracks the files that a job writes outside its own folder, so that none is lost unnoticed.
 
-They stay there, so the script says so: one line for each folder and machine. Only what Python opens
-is seen. Temporary files may well stay, as may what libraries keep beside their code and in folders
-such as ~/.cache.
+Only the job's folder is synchronized between machines. A write to any other path is handled in one
+of two ways:
 
-In a sandbox, /tmp and the home are the job's own and end with it. What is left there comes home
-(`private.py`, `leftovers.py`).
+- A sandbox has its own /tmp and home, called its private folders, which are deleted with it. Files
+  that are left there are returned to the user. Workers send them (`private.py`), and the script's
+  process collects them (`leftovers.py`).
+- Any other file stays on the machine where the task ran. If that isn't the submitter's machine, the
+  script prints a warning for each folder and machine. Only files that Python opens are noticed.
+  There is no warning for temporary files, for the Python environment, or for hidden paths such as
+  ~/.cache.
+
+The rest of the code reaches both mechanisms through `current`, which works in workers and in the
+script's process, with or without a sandbox.
 """
 
 from __future__ import annotations
@@ -19,24 +26,25 @@ from typing import TYPE_CHECKING, Final
 from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
 from grid.ipc import wire
 
-# imported when needed: `python job.py` has no sandbox, and most jobs leave nothing
+# These modules are imported on demand, because `python job.py` has no sandbox and most jobs leave
+# no files.
 if TYPE_CHECKING:
     from grid.api.folders.leftovers import Leftovers
     from grid.api.folders.private import Journal, Private
 
 FOLDERS_MAX: Final = 5
-"""Told of by one process: who has read so many lines knows."""
+"""The most warnings that one process reports. Further ones would tell the user nothing new."""
 REMOVED_MAX: Final = 10_000
-"""Paths whose removal a process remembers, only to spare the user a hint."""
+"""The most removed paths that a process remembers. They only serve to suppress a needless hint."""
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
 class Outside:
-    """The folders that this process, or a task that it called, has written to."""
+    """The writes outside the job's folder by this process and by the tasks that it has called."""
 
     def __init__(self) -> None:
         self.new: list[Change] = []
-        """In a worker: what the caller of its tasks hasn't heard."""
+        """The changes that a worker has yet to send to the caller of its tasks."""
         self._known: set[Change] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
@@ -46,15 +54,18 @@ class Outside:
         self._lock = threading.Lock()
 
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
-        """This process is a job's. private: in a sandbox. journal: in a worker there."""
+        """Start tracking in a process of a job.
+
+        `private` is None outside a sandbox. `journal` is given only to a worker in a sandbox.
+        """
         self._setup, self._private, self._journal = setup, private, journal
 
     def warn(self, text: str) -> None:
-        """Have the script print this warning, once."""
+        """Make the script print this warning, unless this process has already reported it."""
         self._add(Change(text, OUTSIDE, data=""))
 
     def note(self, path: str) -> None:
-        """A task has opened the file at this absolute path for writing."""
+        """Record that a task has opened the file at this absolute path for writing."""
         if self._setup is None or not path:
             return
         if (
@@ -71,8 +82,9 @@ class Outside:
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """The running task may write to this absolute path. Return whether that is in a private
-        folder.
+        """Mark an absolute path as the running task's, so that other workers don't send it.
+
+        Return True if it was marked, which requires a worker and a path in a private folder.
         """
         if self._private is None or self._journal is None or not self._private.name(path):
             return False
@@ -80,7 +92,7 @@ class Outside:
         return True
 
     def use_folder(self, path: str) -> None:
-        """The running task has made sure of this folder, and may write there whoever has made
+        """Record that the running task may write in this folder, even if another task created
         it.
         """
         if (
@@ -91,15 +103,16 @@ class Outside:
             self._journal.use_folder(path)
 
     def claim(self, path: str) -> None:
-        """The job's own code has named this absolute path, so hidden folders on the way there are
-        its own.
+        """Record that the job's own code has named this absolute path.
+
+        Hidden folders in the path then count as the job's, so their files are returned.
         """
         for folder in self._private.claim(path) if self._private is not None else ():
             if self._journal is not None:
                 self._journal.rescan(folder)
 
     def removed(self, path: str) -> None:
-        """This process has removed what was at or below this absolute path."""
+        """Record that this process has removed the file or folder at this absolute path."""
         if self._private is None or not (name := self._private.name(path)):
             return
         if len(self._removed) >= REMOVED_MAX:
@@ -111,25 +124,29 @@ class Outside:
             self._leftovers.remove(name)
 
     def has_removed(self, path: str) -> bool:
-        """Return whether this process has removed that from a private folder: it would be gone
-        without a sandbox, too.
+        """Return True if this process has removed `path` from a private folder.
+
+        The sandbox is then not the reason why the path is missing.
         """
         return path in self._removed
 
     def skip(self) -> None:
-        """See `Journal.skip`."""
+        """Ignore the changes that other processes made to private folders while this worker
+        idled.
+        """
         if self._journal is not None:
             self._journal.skip()
 
     def take(self) -> list[Change]:
-        """Return what the caller hasn't heard, as of the last look at the job's folders."""
+        """Return the warnings and private files to attach to a task's result.
+
+        Private files are found from the events that the last poll of the job's folder has read.
+        """
         new, self.new = self.new, []
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return whether tasks have left something at or below this absolute path that only other
-        machines have.
-        """
+        """Return True if tasks left a file at or below this path that only other machines have."""
         if (
             self._leftovers is None
             or self._private is None
@@ -140,12 +157,13 @@ class Outside:
         return not all(os.access(path + rest, os.F_OK) for rest in below)
 
     def left(self) -> list[str]:
-        """Return the names of the files that would come home now."""
+        """Return the names of the files that would be delivered if the script ended now."""
         return [*self.own(), *(self._leftovers.names() if self._leftovers else ())]
 
     def deliver_leftovers(self) -> None:
-        """The script ends: put what is left in sandboxes into its working folder. Raises
-        GridError.
+        """Copy the files from all private folders into the working folder, as the script ends.
+
+        Raises GridError if a file is lost or can't be written.
         """
         own = self.own()
         if own or self._leftovers is not None:
@@ -153,7 +171,9 @@ class Outside:
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
     def own(self) -> dict[str, str]:
-        """Return the paths of this sandbox's files that would come home now, by name."""
+        """Return the path of each file in this process's sandbox that is to be delivered, by
+        name.
+        """
         private, leftovers = self._private, self._leftovers
         own = (
             {}
@@ -169,9 +189,7 @@ class Outside:
         }
 
     def path(self, name: str) -> str:
-        """Return where the script looks for the file of this name, also on a machine without a
-        sandbox.
-        """
+        """Return the local path for a name such as "home/a.csv", even if there is no sandbox."""
         roots = (
             {}
             if self._private is None
@@ -184,19 +202,28 @@ class Outside:
         )
 
     def leftovers(self, has_file: bool = False) -> Leftovers:
-        """Return what other sandboxes hold. has_file: news of a file is about to be added."""
+        """Return the collection of other sandboxes' files, creating it if necessary.
+
+        `has_file` means that a file is about to be added to the collection.
+        """
         from grid.api.folders.leftovers import FOLDER, Leftovers
 
         with self._lock:
-            if self._setup is None and has_file:  # a notebook may go on for days
+            # A session of `grid.connect` may last for days, so say when the files will appear.
+            if self._setup is None and has_file:
                 self.warn(
-                    f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ when the connection closes"
+                    f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ "
+                    "when the connection closes"
                 )
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
             return self._leftovers
 
     def arrive(self, found: Iterable[Change], call: int) -> list[Change]:
-        """Take in what a task of this call brought along, and return all else of it."""
+        """Handle the warnings and private files in a task's changes, and return the other changes.
+
+        `call` is the number of the task's call. A worker whose own task made the call forwards the
+        warnings and files to its caller.
+        """
         rest = []
         for change in found:
             if change.kind == OUTSIDE:
@@ -222,11 +249,14 @@ class Outside:
 
 
 def line(place: Change) -> str:
-    """Return what the user is told of a change of the kind OUTSIDE."""
+    """Return the warning to print for a change of the kind OUTSIDE."""
     if not place.data:
         return f"grid: {place.name}"
-    return f"grid: what tasks wrote to {place.name} stays on {place.data}: only relative paths come home"
+    return (
+        f"grid: what tasks wrote to {place.name} stays on {place.data}: "
+        "only relative paths come home"
+    )
 
 
 current = Outside()
-"""This process's."""
+"""The tracker for this process."""

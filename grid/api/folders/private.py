@@ -1,16 +1,36 @@
-"""A sandbox's own /tmp and home, and how what tasks leave there travels to the script
-(`leftovers.py`).
+"""Sends the files that tasks leave in a sandbox's /tmp and home to the job's script.
 
-All workers of a sandbox share these folders, and the kernel doesn't say who wrote a file. So they
-keep one journal. Rules:
+The problem. A job runs in one sandbox on each machine. The sandbox has its own /tmp, /var/tmp and
+home, called its private folders, and they are deleted when the job ends. Scripts often write real
+results there, so those files must be returned to the user, while scratch files should not be.
+Unlike the job's folder, the private folders are shared by all workers of the sandbox, and inotify
+doesn't say which process wrote a file.
 
-- any other result may be lost, so each one brings all bytes that its task may have written: what
-  changed while it ran, unless another task has opened the file, named it to a program or is using a
-  folder of its own;
-- what a sandbox can't afford to send is named, so that the script knows what it lacks;
-- a task names what it has removed: another run of it may have been cut short, and left that behind;
-- what libraries keep for themselves stays: known caches, and hidden folders that the job's own code
-  has not asked for.
+The approach. After a task, the worker looks at the private files that have changed, and attaches
+their new bytes to the task's result. The script's process reassembles the files (`leftovers.py`).
+The workers of a sandbox coordinate through a shared journal file, which numbers the versions of
+each file and counts the bytes that have been sent. A task "holds" a file when it opens the file for
+writing or names it in a command line, and it holds a folder that it creates (`tmp_hooks.py`). A
+hold is a lock that other workers can see, and it lasts until the task's files are collected.
+
+The invariant. Each result accounts for all bytes that its task may have written. It therefore
+includes every file that changed while the task ran, except files that another task holds, directly
+or through a folder. We can't leave a file to another task's result, because that result may be
+discarded.
+
+An example. Tasks A and B run at the same time in one sandbox. A opens /tmp/a.csv from Python, so it
+holds that file, and only A's result includes it. A C library in B writes /tmp/b.bin, which no task
+holds. Both results may include b.bin, and the script sees from the version numbers that they
+describe the same file.
+
+Further rules:
+
+- The bytes that a sandbox sends are limited. A file over the limit is reported without its data, so
+  that the script knows what is missing.
+- A task reports the files that it has removed. An interrupted run of the same task may have left
+  those files behind in another sandbox.
+- Libraries' own files are not returned. These are the well-known caches, and hidden folders that
+  the job's own code has never named.
 """
 
 from __future__ import annotations
@@ -32,42 +52,65 @@ from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 
 SENT_BYTES_MAX: Final = 512 << 20
-"""By one sandbox: it may be temporary files. One file gets a quarter of the rest, so that small
-ones still fit.
+"""The total number of new bytes that one sandbox may send.
+
+There is a limit because the files may be mere temporary data. A single file may use only a quarter
+of the remaining allowance, so that smaller files still fit afterwards.
 """
 SMALL_BYTES: Final = 4 << 10
-"""So small a file goes whole with each result that names it, and isn't counted."""
+"""The size up to which a file is always sent in full, without counting against any limit."""
 REPEATED_BYTES_MAX: Final = 1 << 30
-"""Sent by one sandbox although they went with another result, too: with many workers that
-multiplies.
+"""The total number of bytes that one sandbox may send although another result has already included
+them. Without a limit, a shared file would be sent once for each worker.
 """
 HELD_MAX: Final = 1000
-"""Files that one task marks as its own; the kernel keeps locks in a list."""
+"""The most paths that one task can hold. The kernel keeps locks in a list, so many are slow."""
 _CACHES: Final = (
-    r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
-    r"|(scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data|tensorflow_datasets|tfhub_modules"
+    r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg"
+    r"|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
+    r"|(scikit_learn|nltk|nilearn|mne|seaborn|gensim)[-_]data"
+    r"|tensorflow_datasets|tfhub_modules"
 )
+"""A pattern for the names of libraries' caches and environments, which are never returned."""
 
 
 class Version(NamedTuple):
-    """A file as a worker saw it."""
+    """One version of a file in a private folder, as a worker saw it.
+
+    This class is sent as JSON and pickled in checkpoints, so its name and fields must not change.
+    """
 
     sandbox: str
     name: str
-    number: int  # grows within a sandbox
-    base: int  # the number of the version since which it has only grown
-    size: int = -1  # -1: it was removed
-    start: int = 0  # of the bytes that are new to the journal or, in a result, to its worker
-    checksum: int = -1  # -1: it is too large to be sent
+    number: int
+    """The version number, which increases within a sandbox. It is an offset in the journal."""
+    base: int
+    """The number of the version since which the file has only been appended to."""
+    size: int = -1
+    """The file's size in bytes, or -1 if the file was removed."""
+    start: int = 0
+    """The offset of the first new byte. In the journal, new means that no worker has seen the byte.
+    In a result, it means that the result's worker hasn't reported the byte before.
+    """
+    checksum: int = -1
+    """The CRC-32 of the contents, or -1 if the file is too large to send or can't be read."""
     mode: int = 0
-    # of its last change; -1: it may change again within the same tick of the clock
     time_ns: int = -1
-    changed_ns: int = 0  # the same, also then
-    held: bool = False  # by a task that has ended: it is no running task's scratch file
+    """The modification time, or -1 if it fell in the current clock tick. In that case the file
+    could change again without getting a new time.
+    """
+    changed_ns: int = 0
+    """The modification time, even if `time_ns` is -1."""
+    held: bool = False
+    """True if a finished task held the file, so it isn't a running task's scratch file."""
 
 
 class Private:
-    """The folders. A file's name is the same on all machines: "tmp/a.csv", "home/a.csv"."""
+    """The private folders of this process's sandbox.
+
+    Paths differ between machines, so each file also has a name that is the same everywhere, such as
+    "tmp/a.csv" or "home/a.csv".
+    """
 
     def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
         self.setup = setup
@@ -78,15 +121,16 @@ class Private:
         self._claimed: set[str] = set()
 
     def name(self, path: str) -> str:
-        """Return the name of what is at an absolute path; "" if that isn't private."""
+        """Return the portable name for an absolute path, or "" if it isn't in a private folder."""
         for folder in sorted((*self.roots, *self.sandbox.mounted), key=len, reverse=True):
             if f"{path}/".startswith(f"{folder}/"):
                 return self.roots[folder] + path[len(folder) :] if folder in self.roots else ""
         return ""
 
     def files(self, path: str, enter: Callable[[str], object] = id) -> Iterator[str]:
-        """Yield the paths of the job's own files at or below a path. `enter` gets each folder
-        before it is listed.
+        """Yield the paths of the regular files at or below `path`, except libraries' own files.
+
+        `enter` is called with each folder before that folder is listed.
         """
         left = [path] if path in self.roots or self._is_own(path) else []
         while left:
@@ -99,6 +143,9 @@ class Private:
                     left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
 
     def _is_own(self, path: str) -> bool:
+        """Return False for a mount, a known cache, or a hidden folder that the job hasn't
+        claimed.
+        """
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(_CACHES, name):
             return False
@@ -109,8 +156,9 @@ class Private:
         )
 
     def claim(self, path: str) -> Iterator[str]:
-        """Count the hidden names in a path as the job's own. Yield the paths of those that are new
-        to this process.
+        """Mark the hidden names in `path` as the job's own, so that their files are returned.
+
+        Yield the path of each name that this process hasn't claimed before.
         """
         while self.name(path) and path not in self.roots:
             name = os.path.basename(path)
@@ -122,30 +170,35 @@ class Private:
             path = os.path.dirname(path)
 
     def _marker(self, name: str) -> str:
-        """Return the path of the empty file that tells all processes of the sandbox that a name is
-        claimed.
-        """
+        """Return the path of the empty file that marks `name` as claimed for the whole sandbox."""
         return os.path.join(
             self.setup.spool, f"claimed-{self.sandbox.id}-{zlib.crc32(os.fsencode(name))}"
         )
 
 
 class Journal:
-    """One worker's view of it. A lock on byte 0 guards the file; locks on other bytes stand for
-    paths.
+    """One worker's access to the journal that all workers of a sandbox share.
+
+    Each line of the journal is a JSON list with a file's path, the new and the repeated bytes that
+    were sent, and the fields of its `Version`. A lock on byte 0 of the journal serializes access. A
+    task holds a path by locking the byte whose offset is derived from the path's hash.
     """
 
     def __init__(self, private: Private, watch: Watch) -> None:
         self._private = private
         self._watch = watch
         self._versions: dict[str, Version] = {}
+        """The latest version of each path in the journal."""
         self._reported: dict[str, Version] = {}
-        self._opened: set[str] = set()  # held by earlier tasks, and perhaps still open
+        """The latest version of each path that this worker has included in a result."""
+        self._opened: set[str] = set()
+        """The paths that this worker's earlier tasks held. They may still be open."""
         self._held: set[str] = set()
         self._used: set[str] = set()
         self._removed: set[str] = set()
         self._pid = os.getpid()
         self._read = 0
+        """The number of bytes of the journal that this worker has read."""
         self._allowance_bytes = SENT_BYTES_MAX
         self._repeat_bytes = REPEATED_BYTES_MAX
         for root in private.roots:
@@ -157,39 +210,43 @@ class Journal:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def hold(self, path: str) -> None:
-        """The running task writes this file, or has made this "folder/": others leave it alone, as
-        it may yet be removed.
+        """Mark `path` as the running task's, so that other workers don't send it.
+
+        The task may yet remove the file. A path that ends in "/" marks a folder with its contents.
         """
-        # a forked process would never let go
+        # A forked child never calls `take`, so it would not release its locks.
         if len(self._held) < HELD_MAX and os.getpid() == self._pid:
             self._held.add(path)
             self._try_lock(path, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def use_folder(self, path: str) -> None:
-        """What is in this folder may be the running task's."""
+        """Record that the running task may write in this folder, even if another task holds it."""
         if len(self._used) >= HELD_MAX:
             self._used.clear()
         self._used.add(path)
 
     def rescan(self, path: str) -> None:
-        """Have the next `take` list this folder, which may not have been watched so far."""
+        """Make the next `take` list this folder, which may not have been watched so far."""
         self._watch.elsewhere.setdefault(path, False)
 
     def removed(self, path: str) -> None:
-        """The running task has removed this file or folder."""
+        """Record that the running task has removed this file or folder."""
         if len(self._removed) < HELD_MAX:
             self._removed.add(path)
 
     def _try_lock(self, path: str, kind: int) -> bool:
         try:
-            fcntl.lockf(self._fd, kind, 1, 1 + hash(path) % (1 << 62))  # all workers hash alike
+            # All workers have the same hash seed, so they choose the same byte for a path.
+            fcntl.lockf(self._fd, kind, 1, 1 + hash(path) % (1 << 62))
         except OSError:
             return False
         return True
 
     def skip(self) -> None:
-        """A task begins after a pause: what has changed meanwhile is the script's, or other
-        tasks'.
+        """Discard the events from the time when this worker was idle, before it starts a task.
+
+        The script or other workers made those changes. Events are kept for files that this worker
+        may write too.
         """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):
@@ -197,7 +254,7 @@ class Journal:
                 del self._watch.elsewhere[path]
 
     def take(self) -> list[Change]:
-        """Return what has changed since the last time."""
+        """Return the changes to attach to the finished task's result, and release its holds."""
         touched, self._watch.elsewhere = self._watch.elsewhere, {}
         if not touched and not self._held:
             return []
@@ -222,7 +279,7 @@ class Journal:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Change]:
-        # programs remove files, too
+        # A subprocess may have removed a held path, which the Python hooks can't see.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [
             Change(self._private.name(path), LEFTOVER)
@@ -231,14 +288,19 @@ class Journal:
         ]
 
     def _is_mine(self, path: str) -> bool:
-        """Whether this worker may write it even if another one does."""
+        """Return True if this worker may be writing `path`, even if another task holds it."""
         return path in self._held or path in self._opened or path in self._reported
 
     def _is_free(self, path: str) -> bool:
-        """Whether no other task has it to itself."""
+        """Return True if this worker's task may have written `path`.
+
+        That is ruled out only if another task holds the path or a folder around it, and this worker
+        has no claim of its own.
+        """
         if self._is_mine(path):
             return True
         lock = path
+        # An exclusive lock can be taken only if no other worker holds the path.
         while self._try_lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB) and self._try_lock(
             lock, fcntl.LOCK_UN
         ):
@@ -254,6 +316,7 @@ class Journal:
         return False
 
     def _catch_up(self) -> None:
+        """Read the new lines of the journal, and subtract their costs from the allowances."""
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
         self._read += len(data)
         for line in data.splitlines():
@@ -263,6 +326,9 @@ class Journal:
             self._repeat_bytes -= repeated_bytes
 
     def _report(self, path: str) -> Iterator[Change]:
+        """Yield the change for `path` and record it in the journal, unless nothing needs
+        reporting.
+        """
         old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
         is_known = (new == reported and path not in self._held) or (
@@ -275,6 +341,8 @@ class Journal:
             if reported is not None and reported.base == new.base and new.size > SMALL_BYTES
             else 0
         )
+        # `data` has only the bytes that no result has included. If the allowance permits, add the
+        # bytes that only other workers have sent, because their results may be discarded.
         sent_bytes = len(data)
         if new.checksum >= 0 and 0 < new.size - start - sent_bytes <= max(
             SMALL_BYTES, self._repeat_bytes // 4
@@ -298,8 +366,10 @@ class Journal:
         )
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
-        """Return a file's version, which may be the old one, and as much of its end as no result
-        has brought.
+        """Return the file's current version, and the bytes at its end that no result has included.
+
+        The version is `old` itself if the file hasn't changed. The bytes are empty if they exceed
+        the allowance.
         """
         new = Version(self._private.sandbox.id, self._private.name(path), self._read, self._read)
         now_ns, state = changes.now_ns(), changes.state_of(path)

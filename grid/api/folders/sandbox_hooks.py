@@ -1,12 +1,13 @@
-"""Warns when opening a file or resolving a host name fails at the sandbox's walls.
+"""Warns when the sandbox keeps a job from opening a file or resolving a host name.
 
-An uncaught error gets a note without any patch (`walls.note`). These two patches are for errors
-that are caught: `configparser` skips a file that it can't open, and a scraper skips a page that it
-can't fetch. The job would then end well with another result than at home, and nothing would say
-why.
+An uncaught error gets an explanatory note without any patch (`sandbox_messages.note`). The two
+patches here are for errors that the job catches. For example, `configparser` skips a file that it
+can't open, and a scraper skips a page that it can't fetch. The job would then succeed with a
+different result than on the user's machine, and nothing would say why.
 
-A path counts only if the job's own code opens it or has handed it to a library. A host name doesn't
-count if a library looks it up while it is being imported.
+Libraries also probe for files and hosts on their own, which should not cause warnings. A path
+therefore counts only if the job's own code opens it or has passed it to a library. A host name
+doesn't count if a library looks it up while being imported.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Explain = Callable[[patches.Call, OSError, wire.Setup], str]
 
 
 def guard(setup: wire.Setup) -> None:
-    """Warn from now on."""
+    """Install the patches in this process, which must run in a sandbox."""
     assert setup.walls is not None
     patches.observe("builtins.open", after=functools.partial(_warn, _not_opened, setup))
     if not setup.walls.network:
@@ -35,12 +36,14 @@ def guard(setup: wire.Setup) -> None:
 
 def _warn(explain: Explain, setup: wire.Setup, call: patches.Call) -> None:
     if isinstance(call.error, OSError):
-        with contextlib.suppress(Exception):  # the job gets its own error, whatever its objects do
+        # A failure to explain the error must not replace the error that the job expects.
+        with contextlib.suppress(Exception):
             if text := explain(call, call.error, setup):
                 outside_writes.current.warn(text)
 
 
 def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
+    """Return the warning for a failed `open`, or "" if the sandbox is not the likely cause."""
     assert setup.walls is not None
     path = os.fsdecode(call.argument(0, "file"))
     if error.errno not in (errno.ENOENT, errno.EROFS) or not os.path.isabs(path):
@@ -48,16 +51,18 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if path not in map(os.path.expanduser, sandbox_messages.texts_from_job(call, setup)):
         return ""
     if error.errno == errno.EROFS:
-        return f"nothing can be written to {os.path.dirname(path)}: {sandbox_messages.read_only(path, setup)}"
+        advice = sandbox_messages.read_only(path, setup)
+        return f"nothing can be written to {os.path.dirname(path)}: {advice}"
     if not sandbox_messages.hides(path, setup.walls):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
-        # later on, nobody knows the mode
+        # Add the note here, because the error itself doesn't record that the open was for writing.
         error.add_note(sandbox_messages.not_shown(path, setup, access))
     return sandbox_messages.not_shown(path, setup, access, by_folder=True)
 
 
 def _not_resolved(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
+    """Return the warning for a failed host name lookup, or "" if no warning is needed."""
     if error.errno != socket.EAI_AGAIN or call.argument(0, "host") == socket.gethostname():
         return ""
     entry = sandbox_messages.entry_frame(call, setup)

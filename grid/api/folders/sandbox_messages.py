@@ -1,9 +1,15 @@
-"""What a script is told when it meets the sandbox's walls. Nothing here enforces them.
+"""Explains to the user which of a job's failures come from the sandbox's restrictions.
 
-Rules:
-- an error gets a note that says what to type;
-- a folder that is hidden never passes for an empty one;
-- only the job's own code is told. What libraries look for by themselves isn't missed.
+This code runs in the job's own processes and enforces nothing. A sandbox hides most of the
+machine's files in two ways. A private folder, such as /tmp or the home, is replaced with one that
+starts empty. A facade is a folder that contains only the paths leading to shared folders. To a
+script, hidden files simply seem not to exist, so this module follows these rules:
+
+- An error that the sandbox may have caused gets a note, which says what to type to fix it.
+- A hidden folder must not be mistaken for an empty one. Listing it raises an error, or prints a
+  warning if it is a private folder.
+- Only lookups by the job's own code are reported. Libraries probe for optional files all the time,
+  and the user doesn't miss those.
 """
 
 from __future__ import annotations
@@ -23,29 +29,38 @@ from grid.api.folders import outside_writes
 from grid.ipc import wire
 
 _OFFLINE: Final = (
-    r"(?i)network is unreachable|name resolution|name or service not known|connection refused|connect call failed"
+    r"(?i)network is unreachable|name resolution|name or service not known"
+    r"|connection refused|connect call failed"
     r"|(resolve|translate) host|dns error|broker transport failure|failed to download"
 )
-"""In the messages of Python and of libraries."""
-_MISSING: Final = r"(?i)no such|not ?found|no files|not exist|non-existent|read-only|open|were empty|find|not a (file|dir)"
+"""A pattern for the error messages with which Python and libraries report a missing network."""
+_MISSING: Final = (
+    r"(?i)no such|not ?found|no files|not exist|non-existent|read-only|open|were empty|find"
+    r"|not a (file|dir)"
+)
+"""A pattern for error messages about a file that can't be found or opened."""
 _WRITING: Final = r"(?i)cannot save|for writing|(cannot|unable to) create"
 _NAMELESS: Final = "unable to open database file|no such table"
-"""SQLite doesn't say which file it means, and makes an empty one where it can."""
+"""A pattern for SQLite's errors about a missing database, which don't name the file.
+
+"no such table" is included because SQLite creates an empty database wherever it can.
+"""
 _SEARCHING: Final = "glob", "walk", "select"
-"""In the names of the functions that take a folder that they can't list for an empty one."""
+"""Parts of the names of functions that silently treat an unlistable folder as empty."""
 _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
 _ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
+"""The standard modules whose lookups are attributed to the code that called them."""
 ITEMS_MAX: Final = 32
-"""So many items of a list among a call's arguments are looked at. A longer list is data."""
+"""The number of items of a list argument that are searched for paths. Longer lists are data."""
 
 
 def hides(path: str, sandbox: wire.Walls) -> bool:
-    """Return whether the machine may have something else at this path than the job sees."""
+    """Return True if the machine may have something at `path` that the job can't see."""
     return bool(hidden_by(path, sandbox))
 
 
 def hidden_by(path: str, sandbox: wire.Walls) -> str:
-    """Return the facade or private folder that hides a path, or ""."""
+    """Return the facade or private folder that hides `path`, or "" if it isn't hidden."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
         if outside_writes.current.has_removed(path):
@@ -56,53 +71,69 @@ def hidden_by(path: str, sandbox: wire.Walls) -> str:
 
 
 def how_to_share(folder: str, mode: str = "") -> str:
-    """Return what to type so that jobs see a folder. mode: "" or ":rw"."""
+    """Return the commands that share `folder` with jobs. `mode` is ":rw" for write access."""
     share = shlex.quote(folder + mode)
-    return f"grid leave; grid join -d --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
+    return (
+        f"grid leave; grid join -d --share {share} "
+        f"(without a grid: GRID_SHARE={share} grid submit ...)"
+    )
 
 
 def not_shown(path: str, setup: wire.Setup, mode: str = "", by_folder: bool = False) -> str:
-    """Return a line about a path that is hidden. mode: "" or ":rw". by_folder: the same line for
-    all files of a folder.
+    """Return the message for a path that the sandbox hides.
+
+    `mode` is ":rw" if the job needs write access, and "" otherwise. With `by_folder`, the message
+    names the folder to share, so that all files in one folder produce the same message.
     """
     if outside_writes.current.elsewhere(path):
-        return f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: use a relative path"
+        return (
+            f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: "
+            "use a relative path"
+        )
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
-    # never suggest the whole home
+    # Suggest sharing only the file if its folder is the whole home or /tmp.
     is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private
     share = os.path.dirname(path) if is_file and not is_alone else path
     what = share if by_folder else path
-    return f"the sandbox on {setup.name} hides {what}: if that machine has it, type there: {how_to_share(share, mode)}"
+    return (
+        f"the sandbox on {setup.name} hides {what}: "
+        f"if that machine has it, type there: {how_to_share(share, mode)}"
+    )
 
 
 def read_only(path: str, setup: wire.Setup) -> str:
-    """Return a line about a path that can't be written."""
+    """Return the message for a path that is read-only in the sandbox."""
     how = "write to a relative path, which comes home"
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
         return (
             f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
         )
     folder = os.path.dirname(path).rstrip("/") or path
-    return f"the sandbox on {setup.name} is read-only there: {how}, or type on that machine: {how_to_share(folder, ':rw')}"
+    return (
+        f"the sandbox on {setup.name} is read-only there: {how}, "
+        f"or type on that machine: {how_to_share(folder, ':rw')}"
+    )
 
 
 def no_network(session: bool) -> str:
-    """Return a line about the network. session: of `grid.connect`."""
+    """Return the message for a missing network. `session` is True under `grid.connect`."""
     how = "grid.connect(network=True)" if session else "grid submit --network"
     allow = "grid leave; grid join -d --allow-network"
     return f"the sandbox has no network: ask for it with {how}, on machines that allow it ({allow})"
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
-    """Return what to do about an error if the sandbox may have caused it, else "". session: of
-    `grid.connect`.
+    """Return advice about `error` if the sandbox may have caused it, and "" otherwise.
+
+    `session` is True if the job was started by `grid.connect`.
     """
     if setup.walls is None or isinstance(error, SystemExit):
         return ""
     try:
         text = f"{error} {getattr(error, 'stderr', '')}"
         name = getattr(error, "filename2", None) or getattr(error, "filename", None)
-    except Exception:  # a class of the script's
+    # The script's own exception classes may raise anything when they are formatted.
+    except Exception:
         return ""
     if not setup.walls.network and re.search(_OFFLINE, text):
         return no_network(session)
@@ -122,7 +153,10 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         and re.search(_NAMELESS, text)
         and ("table" not in text or outside_writes.current.left())
     ):
-        return f"the sandbox on {setup.name} hides the machine's files: use a relative path, or {how_to_share('FOLDER')}"
+        return (
+            f"the sandbox on {setup.name} hides the machine's files: "
+            f"use a relative path, or {how_to_share('FOLDER')}"
+        )
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:
         return read_only(path, setup)
@@ -135,7 +169,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
 
 
 def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
-    """Return whether a frame runs the job's own code, or calls a task's function."""
+    """Return True if a frame runs the job's own code, or the worker code that calls a task."""
     module, file = str(frame.f_globals.get("__name__")), str(frame.f_globals.get("__file__"))
     folders = setup.code + "/", os.path.dirname(setup.script) + "/"
     is_own = (
@@ -145,10 +179,9 @@ def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
 
 
 def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
-    """Return the frame of the library function through which the job's own code has made this call.
+    """Return the frame of the library function that the job called on the way to `call`.
 
-    Return None if the job has made the call itself, or if none of its code is on this thread's
-    stack.
+    Return None if the job made `call` directly, or if none of its code is on this thread's stack.
     """
     entry = None
     for frame in call.callers():
@@ -159,7 +192,7 @@ def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
 
 
 def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
-    """Return the strings and paths that the job's own code has passed on the way to this call."""
+    """Return the strings and paths among the arguments of the job's call that led to `call`."""
     if (entry := entry_frame(call, setup)) is not None:
         names, rest, keywords, values = inspect.getargvalues(entry)
         given = [
@@ -176,14 +209,14 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
 
 
 class Lookups:
-    """Keeps a hidden file from passing for a missing one, and a hidden folder for an empty one."""
+    """Raises an error or warns when the job's code lists or tests for a path that is hidden."""
 
     def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
         self._setup = setup
         self._sandbox = sandbox
 
     def guard(self) -> None:
-        """Check the job's lookups from now on."""
+        """Patch `os.stat`, `os.listdir` and `os.scandir` in this process."""
         patches.observe("os.stat", after=self._after_stat)
         patches.observe("os.listdir", before=self._check)
         patches.observe("os.scandir", before=self._check)
@@ -201,7 +234,8 @@ class Lookups:
             raise GridError(not_shown(path, self._setup)) from None
         if not hides(path, self._sandbox):
             return
-        if path in self._sandbox.private:  # the job may be looking for files of its own
+        # Only warn, because the job may be looking for files that it has written there.
+        if path in self._sandbox.private:
             outside_writes.current.warn(not_shown(path, self._setup))
         elif os.access(path, os.F_OK) or any(
             word in function for function in through for word in _SEARCHING
@@ -211,8 +245,9 @@ class Lookups:
             outside_writes.current.warn(not_shown(path, self._setup))
 
     def _asked_through(self, call: patches.Call) -> list[str] | None:
-        """Return the standard library's functions through which the job's own code asks; None if it
-        doesn't.
+        """Return the names of the standard functions between the job's code and `call`.
+
+        The innermost function comes first. Return None if the call didn't come from the job's code.
         """
         through: list[str] = []
         for frame in call.callers():

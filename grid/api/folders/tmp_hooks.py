@@ -1,8 +1,10 @@
-"""Notices what a job makes and removes in its sandbox's /tmp and home.
+"""Records which files a job creates and removes in its sandbox's /tmp and home.
 
-Files that are left there come home (`private.py`), but scratch files must not. The workers of a
-sandbox share these folders, and the kernel doesn't say which process wrote a file. These patches
-therefore record which task a file belongs to, and which files have been removed on purpose.
+Files that tasks leave in these folders are returned to the user (`private.py`), but scratch files
+should not be. All workers of a sandbox share the folders, and the kernel doesn't say which process
+wrote a file. This module therefore patches Python's file and subprocess functions. The patches mark
+a path as held by the running task, which keeps other workers from sending it, and they record
+deliberate removals.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from grid.ipc import wire
 
 
 def guard(setup: wire.Setup) -> None:
-    """Notice it from now on."""
+    """Install the patches in this process."""
     for name in ("os.remove", "os.unlink", "shutil.rmtree"):
         patches.observe(name, before=_before_removal)
     patches.observe("os.mkdir", before=functools.partial(_before_mkdir, setup), after=_after_mkdir)
@@ -38,7 +40,11 @@ def guard(setup: wire.Setup) -> None:
 
 
 def _before_removal(call: patches.Call) -> None:
-    """A file that only other machines have can be removed, too: it then doesn't come home."""
+    """Arrange for a removal to be recorded once it succeeds.
+
+    Removing a file that exists only on other machines succeeds too, and keeps that file from being
+    returned.
+    """
     path = call.path()
     is_elsewhere = outside_writes.current.elsewhere(path)
 
@@ -48,16 +54,22 @@ def _before_removal(call: patches.Call) -> None:
         if call.error is None:
             outside_writes.current.removed(path)
 
-    if is_elsewhere or os.access(path, os.F_OK):  # `rmtree` may ignore that there is nothing
+    # `rmtree` can succeed on a missing path, which must not count as a removal.
+    if is_elsewhere or os.access(path, os.F_OK):
         call.after.append(after)
 
 
 def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
+    """Record that the task uses the folder, and claim a hidden one if the job's code named it.
+
+    Hidden folders that are not claimed are assumed to belong to libraries and are not returned.
+    """
     path = call.path()
     outside_writes.current.use_folder(path)
     if "/." in path:
         hidden = {part for part in path.split("/") if part.startswith(".")}
-        with contextlib.suppress(Exception):  # the job's own objects may raise anything
+        # Converting the job's own objects to paths may raise any exception.
+        with contextlib.suppress(Exception):
             if any(
                 not hidden.isdisjoint(text.split("/"))
                 for text in sandbox_messages.texts_from_job(call, setup)
@@ -71,26 +83,30 @@ def _after_mkdir(call: patches.Call) -> None:
 
 
 def _after_open(call: patches.Call) -> None:
-    if call.error is None and call.argument(1, "flags") & os.O_EXCL:  # as tempfile does
+    # `tempfile` creates its files with O_EXCL.
+    if call.error is None and call.argument(1, "flags") & os.O_EXCL:
         outside_writes.current.hold(call.path())
 
 
 def _hold_paths_in(command: Any) -> None:
-    """Count the files that a command line names as the running task's own."""
-    with contextlib.suppress(TypeError, ValueError):  # no command that could run
+    """Mark the paths that a command line mentions as held by the running task."""
+    # Ignore a malformed command, which will fail by itself.
+    with contextlib.suppress(TypeError, ValueError):
         for path in filter(None, map(_path, _words(command))):
             outside_writes.current.hold(path)
             outside_writes.current.claim(path)
 
 
 def _path(word: str) -> str:
-    """Return the absolute path in a word, up to its first wildcard; or ""."""
+    """Return the absolute path in a command's word, up to the first wildcard, or "" if none."""
     found = re.match(r"(?:[\w-]+=)?((?:~|\$HOME)?/[\w.][^*?[{$:\n]*)", word)
     return os.path.normpath(os.path.expanduser(found[1].replace("$HOME", "~"))) if found else ""
 
 
 def _words(command: Any) -> Iterator[str]:
-    if isinstance(command, Iterator):  # only Popen may use it up
+    """Yield the words of a command, including those of a script that is passed to `sh -c`."""
+    # Reading an iterator here would leave nothing for Popen.
+    if isinstance(command, Iterator):
         return
     if isinstance(command, str | bytes | os.PathLike):
         lexer = shlex.shlex(os.fsdecode(command), posix=True, punctuation_chars=True)

@@ -1,11 +1,16 @@
-"""Questions about files that were not sent: an error instead of the answer that there are none.
+"""Raises an error when a job looks for a file that the user has but didn't send with the job.
 
-Rules:
+Opening such a file fails anyway. But `os.path.exists`, `os.listdir` and `glob` would simply report
+that nothing is there, and the job would finish with a wrong result. The submitter therefore sends a
+list of the names that were left out, and this module patches those functions to check the list. The
+rules are:
 
-- only the job's own code gets it. What libraries look for by themselves, settings say, isn't
-  missed;
-- what the job itself has made under such a name is there;
-- what must be there before it is made, or gone before it is removed, raises nothing.
+- Only lookups by the job's own code raise the error. Libraries probe for optional files, such as
+  settings, and the user doesn't miss those.
+- If the job itself has created a file under such a name, the lookup succeeds as usual.
+- Functions that look for a path only in order to create or remove it raise no error.
+
+Each process of a job calls `guard` at startup, which also installs this package's other patches.
 """
 
 from __future__ import annotations
@@ -22,7 +27,9 @@ from grid.ipc import patterns, wire
 from grid.platform import appends
 
 _TASKS: Final = "grid.worker.child.tasks"
-"""The module that calls a task's function, which may be `os.path.exists` itself."""
+"""The module that calls a task's function. It counts as the job's own code, because the function
+may be `os.path.exists` itself.
+"""
 _ASKING: Final = {
     "genericpath": None,
     "glob": ("glob",),
@@ -30,11 +37,13 @@ _ASKING: Final = {
     "pathlib": ("exists", "is_dir", "is_file", "stat", "iterdir", "walk", "_scandir"),
     "shutil": ("copytree",),
 }
-"""Functions that ask on behalf of others, by module. None: all of them."""
+"""The functions whose lookups are attributed to their caller, by module. None stands for all
+functions of the module.
+"""
 
 
 def guard(setup: wire.Setup) -> None:
-    """Install the patches that deal with the files of a submitted job."""
+    """Install all file-related patches that this process needs according to `setup`."""
     if setup.picture and setup.role == "worker":
         opens.note_modes(setup.code, setup.spool)
         patches.observe("os.stat", after=functools.partial(_note_missing, setup))
@@ -44,9 +53,10 @@ def guard(setup: wire.Setup) -> None:
     if setup.left:
         _guard_oversized_folders(setup)
     if setup.walls is not None:
+        # These are imported late because they load shutil, which `python job.py` doesn't need.
         from grid.api.folders import (
             sandbox_hooks,
-            tmp_hooks,  # and shutil, which `python job.py` does without
+            tmp_hooks,
         )
 
         sandbox_messages.Lookups(setup, setup.walls).guard()
@@ -60,7 +70,7 @@ def _note_missing(setup: wire.Setup, call: patches.Call) -> None:
 
 
 def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
-    """Return whether the job's own code asks, and not a library that looks for its own reasons."""
+    """Return True if `call` comes from the job's own code and not from a library's probing."""
     for frame in call.callers():
         module = str(frame.f_globals.get("__name__"))
         functions = _ASKING.get(module.partition(".")[0], ())
@@ -72,8 +82,11 @@ def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
 
 
 def _guard_oversized_folders(setup: wire.Setup) -> None:
-    """Guard folders that were too large to be sent. They are there, for files may be written into
-    them, but would look empty."""
+    """Raise an error when the job lists a folder that was too large to send.
+
+    Such a folder exists in the job's copy so that files can be written to it, but it would look
+    empty.
+    """
     left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.left]
 
     def check(call: patches.Call) -> None:
@@ -88,6 +101,7 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
 
 
 def _is_ours(call: patches.Call) -> bool:
+    """Return True if the grid's own code has made `call`, directly or through `os` or `shutil`."""
     modules = (str(frame.f_globals.get("__name__")) for frame in call.callers())
     return next((module for module in modules if module not in ("os", "shutil")), "").startswith(
         "grid."
@@ -95,15 +109,16 @@ def _is_ours(call: patches.Call) -> bool:
 
 
 class _Unsent:
-    """What lies beside the script at home and was not sent."""
+    """Checks lookups against the list of files beside the user's script that were not sent."""
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
 
     @functools.cached_property
     def _names(self) -> dict[str, list[str]]:
-        """By folder, relative to the job's. One that ends in "/" is a folder of which no more is
-        known.
+        """The unsent names, grouped by parent folder and relative to the job's folder.
+
+        A name that ends in "/" is a folder whose contents are unknown.
         """
         found: dict[str, list[str]] = {}
         with open(self._setup.unsent, encoding="ascii") as file:
@@ -112,7 +127,7 @@ class _Unsent:
         return found
 
     def _relative(self, where: str) -> str:
-        """Return an absolute path as the list has it, or "" if it leads elsewhere."""
+        """Return an absolute path relative to the job's folder, or "" if it is outside that."""
         return (
             where.removeprefix(self._setup.code + "/")
             if where.startswith(self._setup.code + "/")
@@ -120,7 +135,7 @@ class _Unsent:
         )
 
     def _was_left_out(self, name: str) -> bool:
-        """Whether there may be something at home where nothing is here."""
+        """Return True if `name` doesn't exist here but may exist on the user's machine."""
         if not name or os.path.lexists(os.path.join(self._setup.code, name)):
             return False
         if name in self._names.get(os.path.dirname(name), ()):
@@ -131,7 +146,10 @@ class _Unsent:
         return bool(above)
 
     def _check(self, call: patches.Call, name: str, missed: bool) -> None:
-        """Raise an error that names as much as one option can send."""
+        """Raise GridError if `missed` is true and the job's own code has made `call`.
+
+        The error names the outermost missing folder, so that one `--file` option can send it all.
+        """
         if missed and _is_asked_by_job(call, self._setup):
             parts = name.split("/")
             above = ("/".join(parts[:count]) for count in range(1, len(parts)))
@@ -139,14 +157,16 @@ class _Unsent:
             raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
-        """Put the checks in place."""
-        # shutil loads all compressors: a script that runs at home does without
+        """Patch the functions that test for files or list them."""
+        # A module must be loaded to be patched. The imports are not at the top because shutil loads
+        # all compression modules, which `python job.py` doesn't need.
         for module in ("glob", "pathlib", "shutil"):
             importlib.import_module(module)
         patches.observe("os.stat", after=self._after_stat)
         patches.observe("os.listdir", before=self._before_listing)
         patches.observe("os.scandir", before=self._before_listing)
-        patches.observe("glob.iglob", before=self._before_iglob)  # `glob.glob` calls it
+        # This also covers `glob.glob`, which calls `iglob`.
+        patches.observe("glob.iglob", before=self._before_iglob)
         patches.observe("pathlib.Path.glob", before=functools.partial(self._before_path_glob, ""))
         patches.observe(
             "pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**")
@@ -178,10 +198,12 @@ class _Unsent:
     def _check_pattern(self, call: patches.Call, *parts: Any) -> None:
         try:
             pattern = self._relative(os.path.abspath(os.path.join(*map(os.fsdecode, parts))))
-        except (TypeError, OSError):  # the function itself will say what is wrong
+        # The arguments are invalid, and the patched function will raise its own error.
+        except (TypeError, OSError):
             return
         if pattern:
-            # Nothing is known of what lies behind a link, or in a very large folder.
+            # The list omits the contents of linked and very large folders, so any pattern that
+            # leads into such a folder may have matched an unsent file.
             self._check(
                 call,
                 pattern,
@@ -196,6 +218,7 @@ class _Unsent:
             )
 
     def _before_rmtree(self, call: patches.Call) -> None:
+        """Forget the unsent names in a folder that the job removes, since it expects them gone."""
         gone = self._relative(call.path()) + "/"
         self._names = {
             folder: [name for name in names if not f"{name}/".startswith(gone)]

@@ -1,4 +1,9 @@
-"""Explains errors about missing files: most likely they were not sent with the job."""
+"""Adds advice to errors about missing files and modules in a submitted job.
+
+A job sees only the files that were sent with it. If a script works on the user's machine but can't
+find a file on the grid, that file was most likely not sent. The driver and the workers call
+`explain` on uncaught exceptions to add a note that says how to send the file.
+"""
 
 from __future__ import annotations
 
@@ -12,21 +17,21 @@ from grid.api.folders import sandbox_messages
 from grid.ipc import wire
 
 CHAIN_MAX = 20
+"""The most exceptions that are followed in a chain of causes, which may contain a cycle."""
 NO_SUCH_FILE = "No such file"
-"""In the messages of libraries that raise errors of their own."""
+"""The text that identifies a missing file if a library doesn't raise FileNotFoundError."""
 
 
 def error(path: str, setup: wire.Setup) -> GridError:
-    """Return what is raised where the job asks for something at this absolute path that is only at
-    home.
-    """
+    """Return the error for an absolute path that exists only on the user's machine."""
     name = os.path.relpath(path, setup.workdir)
     return GridError(f"{name} {_not_sent(name, setup)}")
 
 
 def is_session(setup: wire.Setup) -> bool:
-    """Whether the job is one of `grid.connect`, which has no script (see
-    grid/peer/commands/attached.py).
+    """Return True if the job was started by `grid.connect`, and so has no script.
+
+    The peer gives such a job the placeholder script name "session".
     """
     return os.path.basename(setup.script) == "session"
 
@@ -35,19 +40,27 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
     if any(part.startswith(".") and part.strip(".") for part in path.split("/")):
         return "was not sent with the job: files whose names begin with a dot never are"
     if is_session(setup):
-        return f"is not on peer {setup.name}: files stay with the session, so give tasks what is in them"
+        return (
+            f"is not on peer {setup.name}: files stay with the session, "
+            "so give tasks what is in them"
+        )
     script = os.path.relpath(setup.script, setup.workdir)
-    return f"was not sent with the job; if you have it: grid submit --file {shlex.quote(path)} {shlex.quote(script)}"
+    return (
+        "was not sent with the job; if you have it: "
+        f"grid submit --file {shlex.quote(path)} {shlex.quote(script)}"
+    )
 
 
 def explain(error: BaseException, setup: wire.Setup) -> None:
-    """Add a note to an error, and to those behind it, that tells of a missing file."""
+    """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
     if not setup.script or not setup.peer.strip("0"):
-        return  # the user's own process, on the user's own machine
+        # This is the user's own process, which sees all of the user's files.
+        return
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())
         for note in (_note(found, setup), sandbox_messages.note(found, setup, is_session(setup))):
-            # the process where it was raised has said more
+            # The process that raised the error may already have added a more precise note with the
+            # same beginning.
             what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
             if note and not any(each.startswith(what) for each in notes):
                 found.add_note(note)
@@ -62,9 +75,13 @@ def _chain(error: BaseException | None) -> Iterator[BaseException]:
 
 
 def _note(error: BaseException, setup: wire.Setup) -> str:
+    """Return advice if `error` is about a missing file, module or program, and "" otherwise."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         top = error.name.partition(".")[0]
-        how = f"a module beside the script goes along with --file {top}.py, a package with --with {top}"
+        how = (
+            f"a module beside the script goes along with --file {top}.py, "
+            f"a package with --with {top}"
+        )
         return f"{top} was not sent with the job: {how}"
     if not isinstance(error, OSError) or not (
         isinstance(error, FileNotFoundError) or NO_SUCH_FILE in str(error)
@@ -84,7 +101,10 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     if os.path.isabs(text) and not os.path.abspath(text).startswith(
         os.path.abspath(setup.code or setup.workdir) + "/"
     ):
-        how = "use a relative path: what lies beside the script is sent, and what is written there comes home"
+        how = (
+            "use a relative path: what lies beside the script is sent, "
+            "and what is written there comes home"
+        )
         if is_session(setup):
             how = "files stay with the session, so use grid:// (grid put PATH grid://)"
         state = (
@@ -102,7 +122,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
 
 
 def _is_program(error: BaseException, text: str) -> bool:
-    """Whether a program was looked for on PATH."""
+    """Return True if `error` comes from `subprocess` failing to find the program `text` on PATH."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next

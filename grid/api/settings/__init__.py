@@ -1,8 +1,14 @@
-"""Settings that a script changes and its tasks rely on without naming them.
+"""Gives a job's tasks the process-wide settings that its script has changed.
 
-Environment variables, the locale, logging, the options of numpy, attributes of imported modules:
-a worker is given what the script's process has. `process.py` notices changes and applies them,
-`standard.py` lists the settings of the operating system and of Python, `libraries.py` and
-`switches.py` those of well-known packages.
-`modules.py` does the same for the script's own modules.
+A script may set an environment variable, configure logging or change an option of numpy. Its tasks
+rely on such settings without naming them, but they run in other processes. The changed settings are
+therefore sent with each function, and a worker applies them before it runs the function.
+
+- `process.py` detects changed settings in a caller, and applies them in a worker.
+- `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
+- `loggers.py` reads, sends and applies the configuration of `logging`.
+- `libraries.py` covers the options of numpy, matplotlib and pandas.
+- `switches.py` covers libraries whose setters must not be patched, such as PyTorch and JAX.
+- `attributes.py` covers the script's assignments to attributes of installed modules.
+- `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
 """

@@ -1,11 +1,15 @@
-"""Attributes of installed modules that a script assigns, such as `Image.MAX_IMAGE_PIXELS = None`.
+"""Sends tasks the script's assignments to installed modules, such as `Image.MAX_IMAGE_PIXELS = 0`.
 
-A worker imports such a module with its defaults, so the script's values are sent with each call.
-`modules.py` does the same for the script's own modules, by comparing them with their state after
-the import. That doesn't work for installed ones. They change their own attributes all the time
-(`mimetypes.inited`), which must not reach other processes, and settings often sit on nested objects
-(`torch.backends.cudnn.benchmark`). So the script's syntax tree says which attributes to look at:
-the targets of all its assignments and `setattr` calls. Only their values at run time are sent.
+A worker imports such a module with its defaults, so the script's values are sent with each
+function, as one of the settings in `process.py`.
+
+`modules.py` does the same for the job's own modules, by comparing each one with its state after the
+import. That approach fails for installed modules, for two reasons. They change their own attributes
+all the time (`mimetypes.inited`), and such changes must not reach other processes. Their options
+also often belong to nested objects (`torch.backends.cudnn.benchmark`).
+
+This module therefore parses the script to find the targets of all its attribute assignments and
+`setattr` calls. Only those attributes are read, and their values at run time are sent.
 """
 
 from __future__ import annotations
@@ -26,10 +30,12 @@ from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
 
 Path = tuple[str, str]
-"""A module and a dotted name in it."""
+"""The name of a module, and the dotted name of an attribute within it."""
 
 ANY_NAME: Final = "*"
-"""Stands for an attribute whose name is computed. All public numbers and strings are then sent."""
+"""A placeholder for an attribute name that is computed at run time. All of the object's public
+numbers and strings are then sent.
+"""
 SIMPLE: Final = (
     int,
     float,
@@ -44,20 +50,22 @@ SIMPLE: Final = (
     types.FunctionType,
     types.BuiltinFunctionType,
 )
-"""What settings are made of: it can be compared with what it was."""
+"""The types of value that are sent. They can be compared with an earlier value to detect a
+change.
+"""
 _originals: dict[Path, Any] = {}
-"""What this process had before a function wanted it otherwise."""
+"""The value that each attribute had in this worker before it was set for a caller."""
 
 
 class Target(NamedTuple):
-    """An attribute that the script may assign. For `a.b.c = 1`, the name is "a" and the rest
+    """An attribute that the script may assign. In `a.b.c = 1`, `name` is "a" and `rest` is
     "b.c".
     """
 
     name: str
     rest: str
     imported: str
-    """The dotted name that an import statement binds to `name`, perhaps in a function; or ""."""
+    """The dotted name that an import anywhere in the script binds to `name`, or "" if none does."""
 
 
 def assigned() -> list[Target]:
@@ -69,10 +77,10 @@ def assigned() -> list[Target]:
 @functools.cache
 def _assigned_in(file: str) -> list[Target]:
     try:
-        # Python has shown them
+        # Python already showed any syntax warnings when it compiled the script.
         with open(file, "rb") as source, warnings.catch_warnings(action="ignore"):
             nodes = list(ast.walk(ast.parse(source.read())))
-    # the script runs from a zip file, or has been edited
+    # The script may run from a zip file, or may have been edited since it started.
     except (OSError, SyntaxError, ValueError, RecursionError):
         return []
     imported: dict[str, str] = {}
@@ -106,8 +114,9 @@ def _assigned_in(file: str) -> list[Target]:
 
 
 def _dotted(node: ast.expr) -> list[str]:
-    """Return the parts of `a.b.c`. The first one is "" if the expression doesn't begin with a
-    name.
+    """Return the parts of an expression such as `a.b.c`.
+
+    The first part is "" if the expression doesn't begin with a name.
     """
     if isinstance(node, ast.Attribute):
         return [*_dotted(node.value), node.attr]
@@ -115,7 +124,7 @@ def _dotted(node: ast.expr) -> list[str]:
 
 
 def _loaded(dotted: str) -> Any:
-    """Return the loaded module, or the attribute of one, that has this name; or None."""
+    """Return the imported module or module attribute with this dotted name, or None."""
     module, _, attribute = dotted.rpartition(".")
     return sys.modules.get(dotted) or getattr(sys.modules.get(module), "__dict__", {}).get(
         attribute
@@ -123,9 +132,14 @@ def _loaded(dotted: str) -> Any:
 
 
 def _module_of(name: str, value: Any) -> Path | None:
-    """Return the installed module that this value is, or that has it under the same name."""
+    """Return the module name and attribute prefix by which a worker can find `value`, or None.
+
+    `value` is the object in the script's variable `name`. It can be found if it is an installed or
+    built-in module. It can also be found if the module that defines its class, or a parent package,
+    exposes it under the same name.
+    """
     if isinstance(value, types.ModuleType):
-        # whose settings are in `standard.py`
+        # `sys` is excluded because `standard.py` covers its settings.
         built_in = value.__name__ in sys.builtin_module_names and value is not sys
         installed = is_installed(getattr(value, "__file__", None) or "")
         return (value.__name__, "") if built_in or installed else None
@@ -138,7 +152,7 @@ def _module_of(name: str, value: Any) -> Path | None:
 
 
 def _expanded(owner: Any, rest: str) -> list[str]:
-    """Return the dotted names in `owner` that `rest` stands for."""
+    """Return the attribute names that `rest` matches in `owner`, expanding a final `ANY_NAME`."""
     *parents, last = rest.split(".")
     if last != ANY_NAME:
         return [rest]
@@ -162,7 +176,8 @@ def _read() -> dict[Path, Any]:
             paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
     found: dict[Path, Any] = {}
     for module, rest in paths:
-        with contextlib.suppress(AttributeError, KeyError):  # it isn't there yet
+        # The module or the attribute may not exist yet.
+        with contextlib.suppress(AttributeError, KeyError):
             value = reduce(getattr, rest.split("."), sys.modules[module])
             if isinstance(value, SIMPLE):
                 found[module, rest] = value

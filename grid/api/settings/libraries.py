@@ -1,7 +1,9 @@
-"""Options of numpy, matplotlib and pandas that a script sets for all that follows.
+"""Defines the global options of numpy, matplotlib and pandas as settings that are sent to tasks.
 
-Only options that differ from the library's defaults are sent. A worker imports a library for them
-only if there are any.
+A script that calls `numpy.seterr` or changes `matplotlib.rcParams` expects its tasks to behave
+accordingly. `process.py` uses the `LIBRARIES` table to detect such changes and to apply them in
+workers. Only options that differ from the library's defaults are sent. If there are none, a worker
+doesn't have to import the library.
 """
 
 from __future__ import annotations
@@ -24,12 +26,17 @@ def _library(
     setters: tuple[str, ...],
     contextual: bool = False,
 ) -> Setting:
-    """`read` returns a module's options as they are and their defaults, `update` changes some."""
+    """Return the setting for the options of the library `name`.
+
+    `read` takes the library's module, and returns its current options and their defaults. `update`
+    takes the module and the options to set. `setters` and `contextual` are as in `Setting`.
+    """
 
     def changed() -> Options:
         try:
             now, defaults = read(sys.modules[name])
-        except (KeyError, AttributeError):  # it isn't loaded, or not yet to the end
+        # The library isn't imported, or its import hasn't finished.
+        except (KeyError, AttributeError):
             return {}
         return {
             option: value
@@ -41,7 +48,8 @@ def _library(
         library = importlib.import_module(name) if options else sys.modules[name]
         _, defaults = read(library)
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # options that the library is about to rename
+            # Setting a deprecated option would otherwise print a warning.
+            warnings.simplefilter("ignore")
             update(library, {option: defaults[option] for option in changed()} | options)
 
     return Setting(
@@ -75,7 +83,10 @@ HEADLESS_BACKENDS: Final = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template
 
 
 def _read_matplotlib(library: Any) -> tuple[Options, Options]:
-    """Leave out a backend that opens windows or isn't chosen yet: a worker may have no screen."""
+    """Return matplotlib's current options and their defaults.
+
+    A worker may have no display, so the backend is included only if it is known to need none.
+    """
     now = dict(dict.items(library.rcParams))
     if str(now["backend"]).lower() not in HEADLESS_BACKENDS:
         del now["backend"]
@@ -131,4 +142,8 @@ LIBRARIES: dict[str, Setting] = {
     ),
 }
 PRIVATE_SETTERS: Final = {"matplotlib": "matplotlib's options", "pandas": "pandas' options"}
-"""By module, settings whose setters are private and may change. Each new stage reads them, too."""
+"""Maps a library to its setting if the setters that we patch are private functions.
+
+Another version of the library may lack those functions, so the setting is also read whenever a
+function is sent.
+"""

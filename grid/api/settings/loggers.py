@@ -1,8 +1,14 @@
-"""Levels and handlers of a process's loggers, as tasks expect them.
+"""Gives a job's tasks the same logging configuration as its script.
 
-A handler that writes to stdout, stderr or a file does so in a worker, too; files are appended to.
-Other handlers (sockets, queues) are sent if they can be pickled. If not, there is one warning.
-One that can't be made again in a worker says so there, when it gets its first record.
+`standard.py` registers these functions as the "logging" setting, which is sent with the script's
+calls. The setting covers each logger's level, filters and handlers. Handlers are treated as
+follows:
+
+- A handler that writes to stdout or stderr writes to the worker's stream of that name.
+- A handler that writes to a file appends to that file in the worker.
+- Any other handler, such as one for a socket or a queue, is sent if it can be pickled. Otherwise
+  the script prints one warning.
+- If a worker can't unpickle a handler, it prints a warning when the handler gets its first record.
 """
 
 from __future__ import annotations
@@ -21,17 +27,21 @@ from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
 
 Logging = tuple[int, bool, Mapping[str, tuple[Any, ...]]]
-"""The level that `logging.disable` was given, whether warnings are logged, and by name what each
-logger has of its own: level, propagate, disabled, filters, handlers.
+"""A logging configuration, which consists of three parts:
+
+1. The level that was passed to `logging.disable`.
+2. A flag that says if `logging.captureWarnings` is on.
+3. The tuple (level, propagate, disabled, filters, handlers) of each configured logger, by name.
 """
 _PLAIN = (logging.NOTSET, True, False, (), ())
+"""The tuple of a logger that has not been configured."""
 
 _LIVE = ("lock", "stream", "emit")
-"""Attributes of handlers that belong to their process."""
+"""The attributes of a handler that are valid only in its own process, and so are not sent."""
 
 
 def read_logging() -> Logging:
-    """What this process has."""
+    """Return this process's logging configuration."""
     manager = logging.root.manager
     loggers: dict[str, Any] = {"": logging.root, **manager.loggerDict}
     found = {
@@ -49,7 +59,7 @@ def read_logging() -> Logging:
 
 
 def apply_logging(value: Logging) -> None:
-    """Make it so; loggers that `value` doesn't name are as new."""
+    """Apply a logging configuration, and reset the loggers that it doesn't mention."""
     disable, captures, wanted = value
     manager = logging.root.manager
     for name in {**read_logging()[2], **wanted}:
@@ -61,12 +71,12 @@ def apply_logging(value: Logging) -> None:
     if captures != _captures():
         logging.captureWarnings(captures)
     manager.disable = disable
-    # which makes all loggers forget what they knew of levels
+    # Setting any level clears every logger's cache of enabled levels.
     logging.root.setLevel(logging.root.level)
 
 
 def pack_logging(value: Logging, _base: Any) -> Logging:
-    """Return what travels. Loaded, it has handlers of the process that loads it."""
+    """Return the configuration in a form whose handlers are rebuilt when it is unpickled."""
     disable, captures, loggers = value
     packed = {
         id(handler): _pack_handler(handler)
@@ -102,7 +112,10 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
         )
         cloud_dumps((type(handler), state))
     except Exception as error:
-        warning = f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, which can't be sent"
+        warning = (
+            f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, "
+            "which can't be sent"
+        )
         warn(f"{warning}: {error}", about=warning)
         return None
     if isinstance(handler, logging.FileHandler):
@@ -111,7 +124,7 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
 
 
 class _Packed:
-    """Stands in a pickle for a handler. One that two loggers have stays one."""
+    """Represents a handler in a pickle. A handler that two loggers share is rebuilt only once."""
 
     def __init__(self, *parts: Any) -> None:
         self._parts = parts
@@ -123,15 +136,17 @@ class _Packed:
 def _load_handler(name: str, data: bytes) -> logging.Handler:
     try:
         return _make_handler(*pickle.loads(data))
-    # of any library that the script imports, whether tasks use it or not
+    # The handler may come from any library that the script imports, even one that tasks never use.
+    # A failure to load it must not make them fail.
     except Exception as error:
         return _Missing(
-            f"what tasks log doesn't reach the logging handler {name}, which can't be loaded: {error}"
+            f"what tasks log doesn't reach the logging handler {name}, "
+            f"which can't be loaded: {error}"
         )
 
 
 class _Missing(logging.Handler):
-    """Stands for a handler that this process can't have, and says so once."""
+    """Replaces a handler that can't be loaded here, and prints a warning at the first record."""
 
     def __init__(self, warning: str) -> None:
         super().__init__()
@@ -144,13 +159,14 @@ class _Missing(logging.Handler):
 
 
 def _share(handler: logging.FileHandler) -> None:
-    """Have this process append to its log, since tasks write to the same file."""
+    """Switch the handler's file to append mode, because tasks write to the same file."""
     if (
         handler.stream is None
         and handler.mode.startswith("w")
         and not getattr(handler, "_closed", False)
     ):
-        handler.stream = handler._open()  # it would empty the file at its first record
+        # Open a delayed file now. Opening it at the first record would erase the tasks' lines.
+        handler.stream = handler._open()
     if handler.stream is not None:
         descriptor = handler.stream.fileno()
         fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_APPEND)
@@ -163,7 +179,8 @@ def _make_handler(
     vars(handler).update(state)
     handler.createLock()
     if isinstance(handler, logging.FileHandler):
-        handler.mode = "a"  # the script's process has begun the file
+        # The script's process has already created the file, so it must not be truncated.
+        handler.mode = "a"
         handler.stream = None
         handler.emit = functools.partial(_emit_and_close, handler)  # type: ignore[method-assign]
     elif stream is not None:
@@ -172,7 +189,7 @@ def _make_handler(
 
 
 def _emit_and_close(handler: logging.FileHandler, record: logging.LogRecord) -> None:
-    """Write the record and close the file, which may be another one for the next task."""
+    """Write the record and close the file, which may be replaced before the next task runs."""
     type(handler).emit(handler, record)
     if handler.stream is not None:
         handler.stream.close()
@@ -180,20 +197,23 @@ def _emit_and_close(handler: logging.FileHandler, record: logging.LogRecord) -> 
 
 
 class _Standard:
-    """A process's stdout or stderr, whatever object stands for it at the moment."""
+    """A picklable stream that forwards to the current `sys.stdout` or `sys.stderr`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     @classmethod
     def of(cls, stream: Any) -> _Standard | None:
-        """What stands for this stream in every process. Raises TypeError: it is this one's own."""
+        """Return the picklable equivalent of a standard stream, or None if `stream` is None.
+
+        Raises TypeError for any other stream, because it exists only in this process.
+        """
         if stream is None or isinstance(stream, _Standard):
             return stream
         for name in ("stdout", "stderr"):
             if stream is getattr(sys, name) or stream is getattr(sys, f"__{name}__"):
                 return cls(name)
-        # of a descriptor: a notebook's kernel keeps its terminal like this
+        # A notebook's kernel keeps its original terminal as a stream on a bare descriptor.
         if isinstance(getattr(stream, "name", None), int):
             return cls("stderr")
         raise TypeError(f"it writes to {stream!r}")

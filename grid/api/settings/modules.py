@@ -1,17 +1,20 @@
-"""What a script changes in its own modules: `import settings; settings.rate = 3`.
+"""Sends tasks the script's changes to its own modules, such as `import config; config.rate = 3`.
 
-A worker imports a module as it is in its file. What the script has changed since is sent with its
-functions (see `grid.api.session.process_state`). Rules:
+A worker imports a module from its file, so it would miss any change that the script made after the
+import. This module records the state of each module when its import ends. A caller sends the
+differences from that state with its functions (see `grid.api.session.process_state`), and a worker
+applies them. The rules are:
 
-- this is about modules that travel with a job, beside the script and on PYTHONPATH, never installed
-  ones;
-- rebound names are noticed by identity; data that can change in place is pickled and compared, up
-  to a few megabytes;
-- a module that was reloaded travels as its source;
-- a module that a task imports later is changed then, and is restored for tasks that expect no
-  change.
+- Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
+  `attributes.py` covers installed modules.
+- A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
+  with its earlier pickle, up to a size of a few megabytes.
+- If the script has reloaded a module, the module's new source code is sent.
+- If a task imports a module later, the changes are applied at that import. They are undone for the
+  tasks of a caller that hasn't made them.
 
-`import grid` loads this file to notice imports, so it imports nothing that a script would notice.
+`import grid` loads this file in order to observe imports, so this file must not import anything
+whose loading a script would notice.
 """
 
 from __future__ import annotations
@@ -31,12 +34,15 @@ from grid.api import patches
 from grid.api.pickling.module_origin import is_own
 
 QUICK_BYTES_MAX = 16 << 10
-"""Of one value that is looked at again at each submit, in some 50 µs. Longer ones are when a
-function is sent; those that the function itself names are its own business
-(`grid.api.analysis.captures`).
+"""The largest pickled size of a value that is checked at every submit, which takes about 50 µs.
+
+Larger values are checked only when a function is sent. If the function refers to such a value
+directly, `grid.api.analysis.captures` watches the value as well.
 """
 VALUE_BYTES_MAX = 4 << 20
-"""Of one that is looked at again at all: to pickle it takes the import some 30 ms."""
+"""The largest pickled size of a value that is checked for mutation at all. Pickling such a value
+adds about 30 ms to the module's import.
+"""
 _CONSTANT = frozenset(
     {
         int,
@@ -53,31 +59,33 @@ _CONSTANT = frozenset(
 _CONSTANTS_OF = frozenset(
     {"datetime", "decimal", "fractions", "functools", "logging", "pathlib", "re", "typing", "uuid"}
 )
-"""Modules whose objects don't change in place, or travel by name."""
+"""The modules whose objects are immutable or are pickled by name, and so need no comparison."""
 Changes = dict[tuple[str, str], Any]
-"""Values by module (or class in it, as "module:Class") and name."""
+"""New values by owner and attribute name. The owner is a module's name or "module:Class"."""
 
 
 class _Missing:
-    """Stands for the value of a name that is not there, also in pickles."""
+    """The value that represents a deleted name. It is pickled, so the class must keep its name."""
 
 
 class _Imported:
-    """A module, or a class in it, as it was when the import had ended."""
+    """A snapshot of the attributes of a module or of one of its classes."""
 
     __slots__ = ("data", "holder", "large", "pickled", "source", "values")
 
     def __init__(self, holder: Any) -> None:
         self.holder = holder
         self.source: bytes | None = None
-        """Of a module that was loaded again: what it was made from then."""
+        """The source code from which the module was reloaded, or None if it wasn't reloaded."""
         if isinstance(holder, type):
-            copyreg._slotnames(holder)  # type: ignore[attr-defined]  # pickle would note them in the class later
+            # Pickling an instance caches `__slotnames__` on its class. Trigger that before the
+            # snapshot, so that it doesn't look like a change.
+            copyreg._slotnames(holder)  # type: ignore[attr-defined]
         self.values = dict(vars(holder))
         self.data: list[Any] = []
-        """What can change in place."""
+        """The small mutable values, which are pickled together in `pickled`."""
         self.large: list[tuple[Any, bytes]] = []
-        """Such that is long, and its pickle."""
+        """The large mutable values, each with its own pickle."""
         for name, value in self.values.items():
             if name[:2] != "__" and not _is_constant(value) and (pickled := _dump_bounded(value)):
                 if len(pickled) <= QUICK_BYTES_MAX:
@@ -87,13 +95,13 @@ class _Imported:
         self.pickled = _dump(self.data)
 
     def is_unchanged(self) -> bool:
-        """Whether nothing differs at all."""
+        """Return True if the module or class still matches the snapshot, including large values."""
         return self.looks_unchanged() and all(
             _dump(value) == pickled for value, pickled in self.large
         )
 
     def looks_unchanged(self) -> bool:
-        """Whether nothing differs, but for large data that was changed in place."""
+        """Return True if the snapshot still matches, without checking large values for mutation."""
         values = vars(self.holder)
         return (
             len(values) == len(self.values)
@@ -102,7 +110,11 @@ class _Imported:
         )
 
     def differences(self) -> dict[str, Any]:
-        """What was bound anew, and all that can change in place if some of it has."""
+        """Return the attributes that were added, rebound, mutated or deleted since the snapshot.
+
+        The small mutable values are compared together, so a change to one of them returns them all.
+        Submodules are left out, because importing a submodule adds it to its package.
+        """
         now = vars(self.holder)
         changed = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
         changed |= {id(value) for value, pickled in self.large if _dump(value) != pickled}
@@ -114,7 +126,7 @@ class _Imported:
                 and name[:2] != "__"
                 and sys.modules.get(f"{self.holder.__name__}.{name}", _Missing) is not value
             ):
-                found[name] = value  # and no part of a package, which its import put there
+                found[name] = value
         return found
 
 
@@ -128,17 +140,16 @@ def _is_constant(value: Any) -> bool:
 
 
 class _BoundedBuffer(io.BytesIO):
-    """A file that takes VALUE_BYTES_MAX."""
+    """An in-memory file that raises OverflowError if it would exceed `VALUE_BYTES_MAX`."""
 
     def write(self, data: Any) -> int:
-        """Raises OverflowError."""
         if self.tell() + len(data) > VALUE_BYTES_MAX:
             raise OverflowError
         return super().write(data)
 
 
 def _dump_bounded(value: Any) -> bytes:
-    """As `_dump`; also b"" if it is too long."""
+    """Return the pickle of `value`, or b"" if it is too large or can't be pickled."""
     out = _BoundedBuffer()
     try:
         pickle.Pickler(out, 5).dump(value)
@@ -148,33 +159,37 @@ def _dump_bounded(value: Any) -> bytes:
 
 
 def _dump(value: Any) -> bytes:
-    """For a look in this process alone; b"": it can't be had."""
+    """Return a pickle of `value` for comparisons in this process, or b"" if pickling fails."""
     try:
         return pickle.dumps(value, 5)
-    except Exception:  # a connection, a lock, or what the user's own methods raise
+    # The value may be a connection or a lock, or the user's own methods may raise anything.
+    except Exception:
         return b""
 
 
 class Modules:
-    """The aspect `modules`."""
+    """Tracks the job's own modules. It implements `grid.api.session.process_state.Aspect`."""
 
     name = "modules"
 
     def __init__(self) -> None:
         self.on_import: Any = None
-        """Is told of each import, or reload, that has ended."""
+        """An optional callback, which is called with each module after its import or reload."""
         self._imported: dict[str, _Imported] = {}
         self._last: tuple[bytes | None, list[_Imported]] = None, []
-        """What was captured last, and the modules as they were then."""
+        """The last result of `capture`, and snapshots of the modules at that time."""
         self._entered: Changes = {}
-        """In a worker: what the function that runs wants otherwise."""
+        """The changes that a worker's current caller has made to its modules."""
         self._sources: dict[str, bytes] = {}
-        """Of modules that it wants as they were when its caller had loaded them again."""
+        """The source code of each module that a worker's current caller has reloaded."""
         self._originals: dict[str, dict[str, Any]] = {}
-        """What was in such modules before."""
+        """The attributes that each module had here before a caller's source code was run in it."""
 
     def note(self, module: types.ModuleType) -> None:
-        """A module's import, or reload, has ended."""
+        """Take a snapshot of a module that was just imported or reloaded, if it is the job's own.
+
+        In a worker, also apply the current caller's changes to the module.
+        """
         name = module.__name__
         if self.on_import is not None:
             self.on_import(module)
@@ -198,11 +213,11 @@ class Modules:
                 self._imported[f"{name}:{key}"] = _Imported(value)
 
     def release(self) -> None:
-        """The script has ended: let go of its globals."""
+        """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._last = {}, (None, [])
 
     def large_in(self, module: types.ModuleType) -> dict[str, Any]:
-        """What a function that uses this module has to look at itself, by name."""
+        """Return the values in `module` that are too large to check at every submit, by name."""
         imported = self._imported.get(module.__name__)
         large = set() if imported is None else {id(value) for value, _ in imported.large}
         return (
@@ -214,7 +229,7 @@ class Modules:
     # ---- the caller ------------------------------------------------------------------------------
 
     def capture(self) -> bytes | None:
-        """Return what differs, pickled."""
+        """Return a pickle of all changes to the job's modules, or None if there are no changes."""
         changes: Changes = {}
         sources: dict[str, bytes] = {}
         seen = []
@@ -249,7 +264,10 @@ class Modules:
             return cloud_dumps((sent, sources))
 
     def changed(self, state: bytes | None) -> bool:
-        """Whether `capture` would return something else now."""
+        """Return True if the modules no longer match `state`, an earlier result of `capture`.
+
+        A mutation of a large value may go unnoticed here.
+        """
         last, seen = self._last
         if last == state and len(seen) == len(self._imported):
             for imported in seen:
@@ -262,7 +280,7 @@ class Modules:
     # ---- the worker ------------------------------------------------------------------------------
 
     def enter(self, state: bytes | None) -> None:
-        """Make the modules here what they are for the function's caller."""
+        """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
         known = [at for at in self._entered if at[0] in self._imported]
         self._apply(
             {(name, key): self._imported[name].values.get(key, _Missing) for name, key in known}
@@ -275,7 +293,7 @@ class Modules:
         self._apply(self._entered)
 
     def _make(self, name: str, source: bytes | None) -> None:
-        """Run this source in a module that is here; None: let it be what it was."""
+        """Reset an imported module to its original attributes, and run `source` in it if given."""
         if name not in self._imported:
             return
         module = self._imported[name].holder
@@ -300,12 +318,17 @@ class Modules:
 MODULES = Modules()
 
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
-"""Scripts replace functions of these modules (`time.time = lambda: 0`) that the grid needs."""
+"""The modules that the grid needs and whose functions scripts often replace, as in `time.time =
+lambda: 0`.
+"""
 
 
 def watch(imported: Callable[[types.ModuleType], None]) -> None:
-    """Notice when imports end, and tell `imported`. The grid keeps copies of builtins and of the
-    modules in `_USED`.
+    """Patch the import system to call `MODULES.note` and `imported` after each module's import.
+
+    Both are also called for the modules that are already loaded. The patch gives the grid's own
+    modules private copies of the builtins and of the modules in `_USED`, so that a script's
+    monkeypatching doesn't affect the grid.
     """
     execute = SourceFileLoader.exec_module
     functions = dict(vars(builtins))
@@ -331,7 +354,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
             )
         ended(module)
 
-    # Python leaves frames of its import system out of tracebacks: this is one.
+    # Python omits the import system's frames from tracebacks. This file name hides ours too.
     exec_module.__code__ = exec_module.__code__.replace(
         co_filename="<frozen importlib._bootstrap_external>"
     )

@@ -1,13 +1,22 @@
-"""Notices what a script changes of its process, and makes workers the same.
+"""Detects which process-wide settings a script has changed, and applies them in its workers.
 
-A function's caller sends the settings that its script has changed. A worker applies them before it
-runs the function, and again after a task that changed them. Rules:
+A setting is a piece of global state, such as the environment variables, the working directory or
+numpy's print options. `TABLE` lists them all. Each process records a baseline of its settings when
+it starts. A caller sends the settings that differ from its baseline with each function. A worker
+applies them before it runs the function, and again after any task that has changed them.
 
-- the settings themselves are compared, so a change that was taken back is none;
-- settings that are quick to read are polled at each call. The others are read only after one of
-  their setters was called, and those setters are patched (`grid.api.patches`). An audit hook would
-  need no patches, but with one `id()` takes ten times as long;
-- what can't be sent is named in one warning.
+The check for changes runs at every submit, so it must take no more than about a microsecond.
+Settings are therefore watched in several ways:
+
+- Settings that are quick to read are polled at every call.
+- Most others are read only after one of their setters has run. The setters are patched to report
+  their calls (`grid.api.patches`). An audit hook would need no patches, but it makes `id()` ten
+  times slower.
+- The rest are sampled, which means that they are read only when a function is sent and between a
+  worker's tasks.
+
+In every case the values themselves are compared, so a change that was reverted is not sent. A
+setting that can't be pickled is left out, with one warning.
 """
 
 from __future__ import annotations
@@ -38,30 +47,37 @@ from grid.api.settings.switches import SWITCHES, any_loaded
 TABLE = (
     SYSTEM_SETTINGS | PYTHON_SETTINGS | LIBRARIES | {"switches": SWITCHES, "attributes": ATTRIBUTES}
 )
+"""All settings, by name. The names are sent to workers, so they must not change."""
 
 _UNSET = object()
-"""Stands for a setting that no process has: so what this one has is sent."""
+"""A baseline that equals no real value. It forces the setting to be sent."""
 _UNKNOWN = b""
-"""It has to be made from the settings."""
+"""The value of `_Reading.state` when the settings have to be pickled again."""
 
 
 class _Reading:
-    """The settings as one thread read them last."""
+    """The settings as one thread last read them.
+
+    Each thread has its own reading, because some settings live in context variables.
+    """
 
     def __init__(self) -> None:
         self.version = -1
         self.polled_values: tuple[Any, ...] = ()
-        """A copy of what `glance` returned."""
+        """A copy of the result of `polled_values`."""
         self.context: contextvars.Context | None = None
         self.values: dict[str, Any] = {}
         self.versions: dict[str, int] = {}
         self.changes = 0
-        """How often a value was another than before."""
+        """The number of times that reading the settings again found a different value."""
         self.state: bytes | None = _UNKNOWN
-        """What a function travels with that is called now."""
+        """The pickled settings to send with a function, or None if all equal the baseline."""
 
     def is_current(self, version: int) -> bool:
-        """Whether nothing has changed. Asked at each submit. `version`: the process's own."""
+        """Return True if no setting needs to be read again. This runs at every submit.
+
+        `version` is the current value of `Process._version`.
+        """
         return (
             self.version == version
             and polled_values() == self.polled_values
@@ -71,42 +87,53 @@ class _Reading:
 
 
 class Process:
-    """The settings of this process, as an aspect of `grid.api.session.process_state`."""
+    """Tracks the settings of this process. It implements
+    `grid.api.session.process_state.Aspect`.
+    """
 
     name = "process"
 
     def __init__(self) -> None:
         self.touched: Callable[[], object] = int
-        """Called at each call of a setter."""
+        """A callback that runs whenever a patched setter is called. The default does nothing."""
         self._version = 0
-        """Grows with each call of a setter, and so does that of its setting."""
+        """A counter of possible changes to any setting. `_versions` counts them for each
+        setting.
+        """
         self._table = dict(TABLE)
         self._versions = dict.fromkeys(TABLE, 0)
         self._setters = {path: name for name, setting in TABLE.items() for path in setting.setters}
-        """Those that are not patched yet, as "module.name", and which setting they change."""
+        """Maps the dotted name of each setter that isn't patched yet to the name of its setting."""
         self._sampled = [name for name, setting in TABLE.items() if setting.sampled]
         self._modules = 0
-        """How many were loaded when they were looked for last."""
+        """The size of `sys.modules` when `_watch` last looked for setters to patch."""
         self._assigned: frozenset[str] = frozenset()
-        """Names of which the script assigns attributes: nobody tells when it does."""
+        """The variables whose attributes the script assigns, such as `a` in `a.b = 1`. No setter
+        reports such an assignment, so the attributes are polled.
+        """
         self._assigns_imported = False
         """True if the script imports one of the `_assigned` names, perhaps inside a function."""
         self._names = vars(sys.modules["__main__"]).keys()
-        """Those of `__main__`."""
+        """A live view of the global names in `__main__`."""
         self._switches = False
-        """Whether a library is loaded whose switches have to be read at each call."""
+        """True if a library from `switches.py` is loaded, whose options are read at every call."""
         self._base: dict[str, Any] = {}
+        """The baseline: the value of each setting in a fresh process of the job."""
         self._local = threading.local()
         self._target: dict[str, Any] = {}
+        """The value that each setting must have at the start of a worker's next task."""
         self._entered: bytes | None = None
         self._sent: frozenset[str] = frozenset()
         self._inherited: frozenset[str] = frozenset()
-        """The settings that the script had changed before this process began."""
+        """The names of the settings that the script had changed before this process started."""
         self._changes = -1
-        """Of `_Seen`, when this process was as `enter` left it."""
+        """The value of `_Reading.changes` when the settings were last made to match `_target`."""
 
     def begin(self, inherited: bytes = b"") -> None:
-        """Take this process, with what `inherit` returned elsewhere, as a fresh one of its job."""
+        """Record the current settings as the baseline.
+
+        `inherited` may hold the result of the parent process's `inherit`, which is applied first.
+        """
         if inherited:
             fresh = dict(self._refresh().values)
             values = self._load(inherited, {})
@@ -119,7 +146,11 @@ class Process:
         self._base, self._target, seen.state = dict(seen.values), dict(seen.values), None
 
     def begin_elsewhere(self) -> None:
-        """Take a process of another machine, which inherits nothing from here, as a fresh one."""
+        """Record the baseline in a process whose workers inherit nothing, as under `grid.connect`.
+
+        The workers' defaults are unknown, so most settings are always sent. The environment is
+        compared with the one that this process started with.
+        """
         self.begin()
         self._base |= dict.fromkeys(
             ("time zone", "umask", *PYTHON_SETTINGS, *LIBRARIES, "switches"), _UNSET
@@ -128,11 +159,11 @@ class Process:
         self._refresh().state = _UNKNOWN
 
     def release(self) -> None:
-        """The script has ended: let go of its globals."""
+        """Drop the reference to the script's globals, so that they can be freed when it ends."""
         self._names = {}.keys()
 
     def inherit(self) -> bytes:
-        """Return the settings, pickled, that child processes don't inherit by themselves."""
+        """Return a pickle of the settings that child processes don't inherit automatically."""
         self._watch()
         values = self._refresh().values
         return self._dump(
@@ -144,19 +175,20 @@ class Process:
         )
 
     def capture(self) -> bytes | None:
-        """See `grid.api.session.process_state`."""
+        """Return a pickle of the settings that differ from the baseline, or None if none does."""
         for module, name in PRIVATE_SETTERS.items():
             if module in sys.modules:
                 self._changed(name)
         self._sample()
         self._assigned = frozenset(target.name for target in assigned())
         self._assigns_imported = any(target.imported for target in assigned())
-        # a worker gets another one than it began with
+        # A worker replaces its `__main__` module after it has started.
         self._names = vars(sys.modules["__main__"]).keys()
         return self._state()
 
     def _state(self) -> bytes | None:
-        if not self._base:  # nobody has said what a fresh process of the job has
+        # There is no baseline, because `begin` has not been called.
+        if not self._base:
             return None
         if self._may_assign():
             self._changed("attributes")
@@ -174,7 +206,7 @@ class Process:
         return seen.state
 
     def changed(self, state: bytes | None) -> bool:
-        """See `grid.api.session.process_state`."""
+        """Return True if the settings no longer match `state`, an earlier result of `capture`."""
         seen: _Reading | None = getattr(self._local, "seen", None)
         if (
             seen is None
@@ -188,7 +220,7 @@ class Process:
         return seen.state != state
 
     def _assigns(self, seen: _Reading) -> bool:
-        """Whether the script has changed an attribute of an installed module since."""
+        """Return True if the script has changed an installed module's attribute since `seen`."""
         return self._may_assign() and ATTRIBUTES.read() != seen.values["attributes"]
 
     def _may_assign(self) -> bool:
@@ -196,7 +228,7 @@ class Process:
         return self._assigns_imported or not self._names.isdisjoint(self._assigned)
 
     def add(self, name: str, setting: Setting) -> None:
-        """Look after one more setting in this process."""
+        """Track an additional setting in this process, with its current value as the baseline."""
         self._table[name], self._versions[name] = setting, 0
         self._base[name] = self._target[name] = setting.read()
         self._version += 1
@@ -206,8 +238,9 @@ class Process:
         self._watch()
 
     def enter(self, state: bytes | None) -> None:
-        """See `grid.api.session.process_state`. Raises GridError if a setting can't be applied
-        here.
+        """Apply the settings in `state`, a caller's result of `capture`, and reset all others.
+
+        Raises GridError if a setting can't be applied on this machine.
         """
         if state != self._entered:
             values = self._load(state, self._base) if state is not None else {}
@@ -216,24 +249,29 @@ class Process:
             self._entered = state
         self._apply(self._target)
         seen = self._refresh()
-        # a time zone or a limit may come out a little differently
+        # Read the values back, because a time zone or a limit may differ slightly once applied.
         self._target, self._changes = dict(seen.values), seen.changes
 
     @property
     def is_unchanged(self) -> bool:
-        """Whether nothing was changed since `enter`."""
+        """True if the settings are still as `enter` left them."""
         self._sample()
         seen = self._refresh()
         return seen.changes == self._changes or seen.values == self._target
 
     def restore(self) -> None:
-        """Undo what was changed since `enter`. Raises what can't be undone."""
+        """Undo all changes to the settings since `enter`. Raises GridError if that is
+        impossible.
+        """
         if not self.is_unchanged:
             self._apply(self._target)
             self._changes = self._refresh().changes
 
     def adopt(self) -> None:
-        """Keep what modules have set while they were imported, unless the caller has set it."""
+        """Add the settings that imports have changed to the baseline, so that they aren't undone.
+
+        Settings that the caller has set itself keep the caller's values.
+        """
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
                 self._base[name] = self._target[name] = value
@@ -241,7 +279,7 @@ class Process:
     # ---- reading ---------------------------------------------------------------------------------
 
     def _refresh(self) -> _Reading:
-        """Read again what may have changed."""
+        """Return this thread's reading, after updating any settings that may have changed."""
         try:
             seen: _Reading = self._local.seen
         except AttributeError:
@@ -251,7 +289,7 @@ class Process:
         return seen
 
     def _sample(self) -> None:
-        """Have the next `_look` notice changes of the sampled settings."""
+        """Read the sampled settings, and mark the changed ones for the next `_refresh`."""
         seen: _Reading | None = getattr(self._local, "seen", None)
         for name in self._sampled:
             if seen is not None and self._table[name].read() != seen.values.get(name):
@@ -268,7 +306,7 @@ class Process:
             touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
-            # for `captureWarnings`
+            # Logging is read along with the polled settings, to detect `logging.captureWarnings`.
             polled = name == "decimal" or (
                 not same_polled and (setting.polled or name == "logging")
             )
@@ -285,7 +323,9 @@ class Process:
             seen.changes += 1
 
     def _dump(self, packed: dict[str, Any]) -> bytes:
-        """Pickle the system's settings and the others apart: see `_load`."""
+        """Pickle the settings in two parts, so that `_load` can apply the system's settings
+        first.
+        """
         system = {
             name: value
             for name, value in packed.items()
@@ -295,6 +335,7 @@ class Process:
         return pickle.dumps((self._dump_part(system), self._dump_part(others)), 5)
 
     def _dump_part(self, packed: dict[str, Any]) -> bytes:
+        """Pickle these settings. Leave out any that can't be pickled, with a warning."""
         try:
             return cloud_dumps(packed)
         except Exception:
@@ -310,10 +351,11 @@ class Process:
     # ---- changing --------------------------------------------------------------------------------
 
     def _load(self, data: bytes, base: dict[str, Any]) -> dict[str, Any]:
-        """Return the settings that `_dump` was given, of which the system's are applied already.
+        """Return the settings in a result of `_dump`, and apply the operating system's settings.
 
-        Loading the others imports libraries, for their warnings and logging handlers. These must be
-        on the path by then, and they read variables such as KERAS_BACKEND only once.
+        Unpickling the other settings may import libraries, for their warning categories and logging
+        handlers. The system's settings must be in place by then. The libraries have to be on
+        `sys.path`, and they read variables such as KERAS_BACKEND only once.
         """
         values: dict[str, Any] = {}
         for part in pickle.loads(data):
@@ -342,17 +384,19 @@ class Process:
         self._version += 1
 
     def _watch(self) -> None:
-        """Patch the setters of the modules that are loaded by now."""
+        """Patch the setters of any modules that have been imported since the last check."""
         if self._modules == len(sys.modules):
             return
         self._modules = len(sys.modules)
         for path in list(self._setters):
-            # another thread may be here, too
+            # Another thread may have taken the same setter from the table in the meantime.
             if patches.is_loaded(path) and (name := self._setters.pop(path, None)):
-                # another thread might read it between a notice and the change
+                # Report the change after the call. With an earlier report, another thread could
+                # read the old value and take it for current.
                 if name in SYSTEM_SETTINGS or name in PYTHON_SETTINGS:
                     patches.observe(path, after=functools.partial(self._set, name))
-                # libraries search the stack for their caller, so they must find no frame of ours
+                # Libraries search the stack for their caller. `notify` leaves no frame of ours
+                # there.
                 else:
                     patches.notify(path, functools.partial(self._set, name))
 
@@ -362,4 +406,4 @@ class Process:
 
 
 PROCESS = Process()
-"""This process."""
+"""The settings of this process."""

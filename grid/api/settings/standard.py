@@ -1,6 +1,12 @@
-"""The settings of the operating system and of Python: how each is read, applied and sent.
+"""Defines how each setting of the operating system and of Python is read, sent and applied.
 
-Where machines differ (PATH, a folder of the job), only what was added is sent.
+A setting is process-wide state that a script may change and that its tasks rely on, such as the
+environment variables or the recursion limit. `process.py` uses the two tables at the end of this
+file to give workers the same settings as the script.
+
+Some values, such as PATH and `sys.path`, differ between machines from the start. Only the script's
+additions to them are sent, and a worker combines those with its own baseline. The baseline is the
+value that the setting has in a fresh process of the job.
 """
 
 from __future__ import annotations
@@ -38,32 +44,35 @@ def _unchanged(value: Any, _base: Any) -> Any:
 
 
 class Setting(NamedTuple):
-    """One kind of setting."""
+    """The functions that read, send and apply one setting, and the way to detect its changes."""
 
     read: Callable[[], Any]
     apply: Callable[[Any], Any]
     setters: tuple[str, ...] = ()
-    """The functions that change it, as "module.name". They are patched to report their calls."""
+    """The dotted names of the functions that change the setting. They are patched to report
+    calls.
+    """
     pack: Pack = _unchanged
+    """Converts the caller's value and the caller's baseline to the form that is sent."""
     unpack: Pack = _unchanged
-    """Make what travels and back, from the value and the same setting of a fresh process."""
+    """Converts the form that was sent and the worker's baseline to the value to apply."""
     inherited: bool = False
-    """A process has it from the one that starts it."""
+    """True if a child process gets the setting from its parent automatically."""
     contextual: bool = False
-    """It lies in a context variable, so it is read again when one has changed."""
+    """True if the setting lives in a context variable. It is read whenever the context changes."""
     polled: bool = False
-    """`glance` notices its changes, so a script's process doesn't patch its setters."""
+    """True if changes are detected by polling, so that a script's process patches no setter."""
     sampled: bool = False
-    """It is too slow to read at each submit. It is read at each new stage, and between a worker's
-    tasks.
+    """True if the setting is too slow to read at every submit. It is read only when a function is
+    sent, and between a worker's tasks.
     """
 
 
 def polled_values() -> tuple[Any, ...]:
-    """Return values of which one changes whenever a polled setting does, except for `decimal`.
+    """Return a tuple that changes whenever any polled setting other than `decimal` changes.
 
-    This runs at each submit, so it uses only lookups and C functions that make no system call.
-    Lists and dictionaries are the live ones: copy them to compare them later.
+    This runs at every submit, so it uses only lookups and C functions that make no system call. The
+    lists and dictionaries in the tuple are the live objects, so copy them for a later comparison.
     """
     return (
         sys.path,
@@ -84,11 +93,13 @@ def polled_values() -> tuple[Any, ...]:
     )
 
 
-# the grid's own copy of this module has the values of when it was made
+# The name `time` refers to a frozen copy of the module (see `modules.watch`), so the current time
+# zone must be read from the real one.
 _TIME = vars(sys.modules["time"])
 _LOGGING = vars(logging)
 _DIALECTS = vars(_csv)["_dialects"]
-_field_size_limit = _csv.field_size_limit  # a worker patches it
+# Keep the original function, because workers patch it to detect changes by tasks.
+_field_size_limit = _csv.field_size_limit
 
 
 # ---- how single settings are read, applied and sent ----------------------------------------------
@@ -96,20 +107,22 @@ _field_size_limit = _csv.field_size_limit  # a worker patches it
 PER_MACHINE_VARIABLES = frozenset(
     {"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"}
 )
-"""Variables that each machine has its own of: what a script adds to one is added to the other's."""
+"""The variables whose values differ between machines. Text that a script adds to such a variable is
+added to the worker's own value.
+"""
 
 
 Environment = dict[bytes, bytes]
 
 
 def started_with() -> Environment:
-    """Return the variables that this process was started with, without language and time zone."""
+    """Return this process's initial environment, without the locale and time zone variables."""
     pairs = processes.initial_environment().items()
     return {name: text for name, text in pairs if not name.startswith((b"LANG", b"LC_", b"TZ"))}
 
 
 def _read_environment() -> Environment:
-    """The variables; as bytes, for it takes a microsecond to decode each."""
+    """Return the environment as bytes, because decoding takes a microsecond for each variable."""
     return dict(getattr(os.environ, "_data", None) or os.environb)
 
 
@@ -122,6 +135,12 @@ def _apply_environment(value: Environment) -> None:
 
 
 def _pack_environment(value: Environment, base: Environment) -> Any:
+    """Return the variables that differ from `base`, with None for those that were removed.
+
+    The value of a per-machine variable is split wherever its baseline occurs, and the worker joins
+    the pieces with its own baseline. Each piece is a list of parts, in which paths within the job's
+    folder are made portable.
+    """
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
         if value.get(key) != base.get(key):
@@ -135,7 +154,7 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
             ]
-            # see `set_sealed`
+            # Rejoin plain text, because `paths.set_sealed` must see a secret in one piece.
             parts = [
                 ["".join(each)] if all(type(part) is str for part in each) else each
                 for each in parts
@@ -162,20 +181,21 @@ def _time_zone() -> tuple[tuple[str, str], int]:
 def _read_folder() -> str | None:
     try:
         return os.getcwd()
-    except OSError:  # it was removed
+    # The working directory has been removed.
+    except OSError:
         return None
 
 
 def _apply_folder(path: str | None) -> None:
     if path is not None:
-        # below the job's own folders: the script may have made it
+        # A path within the job's folder may be missing here, because the script created it.
         if paths.portable(path) is not path:
             os.makedirs(path, exist_ok=True)
         os.chdir(path)
 
 
 def _pack_path(value: list[str], base: list[str]) -> Any:
-    """None stands for all that a fresh process has."""
+    """Return the script's additions to `sys.path`, with one None in place of the baseline."""
     packed: list[Any] = []
     for entry in value:
         if entry not in base:
@@ -197,11 +217,12 @@ def _apply_path(value: list[str]) -> None:
     sys.path[:] = value
 
 
-getcontext = decimal.getcontext  # a worker patches it (grid/worker/child/tidy.py)
+# Keep the original function, because workers patch it to detect changes.
+getcontext = decimal.getcontext
 
 
 class _Decimal:
-    """A copy of a decimal context, equal to another whatever signals were raised under them."""
+    """A copy of a decimal context. Comparisons ignore the flags that arithmetic has raised."""
 
     __slots__ = ("context", "prec", "rounding", "traps")
 
@@ -223,7 +244,9 @@ class _Decimal:
         return _Decimal, (self.context,)
 
     def is_current(self, now: decimal.Context) -> bool:
-        """Whether what scripts change of a context is still like it."""
+        """Return True if the context `now` has the same precision, rounding and traps as this
+        copy.
+        """
         return now.prec == self.prec and now.rounding == self.rounding and now.traps == self.traps
 
 
@@ -235,18 +258,22 @@ def _apply_levels(value: dict[str, int]) -> None:
 def _apply_filters(value: list[Any]) -> None:
     warnings.filters[:] = value  # type: ignore[index]
     with warnings.catch_warnings():
-        pass  # which makes Python look at the list anew
+        # Entering and leaving the block makes Python notice that the filters have changed.
+        pass
 
 
 def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
-    """Pickle those apart whose category has to be imported."""
+    """Pickle each warning filter separately if its category has to be imported.
+
+    A worker can then skip a filter that it can't load, and still apply the others.
+    """
     return [
         entry if entry[2].__module__ == "builtins" else _PickledSeparately(entry) for entry in value
     ]
 
 
 class _PickledSeparately:
-    """Is loaded as the pickle of its value."""
+    """A wrapper that unpickles as bytes, which are the pickle of the wrapped value."""
 
     def __init__(self, value: Any) -> None:
         self._value = value
@@ -258,7 +285,7 @@ class _PickledSeparately:
 def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
     filters = []
     for entry in packed:
-        # no task gives a warning whose category it can't import
+        # If a category can't be imported here, no task can issue it, so its filter isn't needed.
         with contextlib.suppress(ImportError, AttributeError):
             filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
     return filters
@@ -268,7 +295,9 @@ SIGNALS = tuple(
     number for number in range(1, signal.NSIG) if number not in (signal.SIGKILL, signal.SIGSTOP)
 )
 SIGNALS_SENT = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
-"""Signals that tasks send to themselves. Handlers of others stay with the script."""
+"""The signals whose handlers are sent to workers, because tasks send them to themselves. The
+script's handlers for other signals apply only to the script.
+"""
 
 
 def _read_signals() -> dict[int, Any]:
@@ -276,7 +305,11 @@ def _read_signals() -> dict[int, Any]:
 
 
 class Handler:
-    """The script's signal handler in a task. It is loaded when called, with the task's classes."""
+    """Wraps a signal handler that the script has defined, for use in a worker.
+
+    The handler is unpickled only when the signal arrives, so that it uses the same classes as the
+    running task.
+    """
 
     def __init__(self, handler: Callable[..., Any] | None, data: bytes = b"") -> None:
         self._handler, self._data = handler, data
@@ -320,7 +353,10 @@ def _apply_limits(value: dict[int, tuple[int, int]]) -> None:
 def _unpack_limits(
     packed: dict[int, tuple[int, int]], base: dict[int, tuple[int, int]]
 ) -> dict[int, tuple[int, int]]:
-    """Within what the machine allows; no hard limit goes down, for it would stay down."""
+    """Return the caller's soft resource limits, capped at this machine's hard limits.
+
+    Hard limits are never lowered, because a worker could not raise them again.
+    """
     found = dict(base)
     for number, (soft, _) in packed.items():
         hard = base[number][1] if number in base else soft
@@ -343,14 +379,14 @@ def _apply_collector(value: tuple[bool, tuple[int, int, int]]) -> None:
 
 
 def _read_stack_size(size: Callable[[int], int] = threading.stack_size) -> int:
-    """What new threads get. To ask for it sets it, too."""
+    """Return the stack size for new threads. Querying it also resets it, so it is set again."""
     now = size(0)
     size(now)
     return now
 
 
 CSV_BUILT_IN = frozenset({"excel", "excel-tab", "unix"})
-"""Dialects that the csv module registers itself."""
+"""The dialects that the csv module registers itself."""
 CSV_FORMAT = (
     "delimiter",
     "doublequote",
@@ -438,7 +474,7 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
         unpack=_unpack_changed,
     ),
 }
-"""What the operating system keeps for a process."""
+"""The settings that relate to the operating system, by name."""
 
 PYTHON_SETTINGS: dict[str, Setting] = {
     "recursion limit": Setting(sys.getrecursionlimit, sys.setrecursionlimit, polled=True),
@@ -477,4 +513,4 @@ PYTHON_SETTINGS: dict[str, Setting] = {
         pack=pack_logging,
     ),
 }
-"""What Python keeps."""
+"""The settings of the interpreter and its standard library, by name."""

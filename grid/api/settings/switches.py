@@ -1,8 +1,14 @@
-"""Switches of libraries that change what a task computes, such as PyTorch's default type.
+"""Sends tasks the library options that affect their results, such as PyTorch's default dtype.
 
-Their setters are not wrapped, since these libraries' compilers know them by identity: a script that
-has loaded one is asked at each call. A worker takes back only what it has set for a caller, for a
-package may set a switch once, as it is imported.
+Each such option is called a switch. `process.py` treats all switches together as one setting, which
+a caller sends with its functions and a worker applies.
+
+Changes to most settings are detected by patching their setters. That isn't possible here, because
+these libraries' compilers recognize the setters by identity. Once a script has imported one of the
+libraries, its switches are therefore read at every call.
+
+A worker resets only the switches that it has set for a caller. Any other switch may have been set
+by a package during its import, which would not happen a second time.
 """
 
 from __future__ import annotations
@@ -16,11 +22,11 @@ from grid.api.pickling.pickler import can_send
 from grid.api.settings.standard import Setting
 
 Key = tuple[str, str]
-"""A module and the name of a switch."""
+"""The name of a library's module and the name of one of its switches."""
 
 
 class Switch(NamedTuple):
-    """What a fresh process has, and two functions that take the library's module."""
+    """A switch's default value, and its getter and setter. Both take the library's module."""
 
     default: Any
     get: Callable[[Any], Any]
@@ -95,7 +101,7 @@ KNOWN: Final = {
     },
 }
 _originals: dict[Key, Any] = {}
-"""What this process had before a function wanted it otherwise."""
+"""The value that each switch had in this worker before it was set for a caller."""
 
 
 def any_loaded() -> bool:
@@ -109,7 +115,7 @@ def _read() -> dict[Key, Any]:
         for name, switch in switches.items() if module in sys.modules else ():
             try:
                 value = switch.get(sys.modules[module])
-            # it isn't loaded to the end, or this version lacks the switch
+            # The library's import hasn't finished, or this version lacks the switch.
             except (AttributeError, KeyError):
                 continue
             if value != switch.default:
