@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.pickling.module_origin import is_scripts
+from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
 """inspect.CO_OPTIMIZED: of a function's code."""
@@ -82,7 +82,7 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
         frame: types.FrameType | None = top
         while frame is not None:
             code = frame.f_code
-            if is_scripts(frame.f_globals.get("__name__")):
+            if is_user_code(frame.f_globals.get("__name__")):
                 _, line, _, column = next(
                     itertools.islice(code.co_positions(), frame.f_lasti // 2, None), (None,) * 4
                 )
@@ -126,7 +126,7 @@ def _values(
             ways = (read.get(name, set()) | read.get(f"{name}@", set())) - {ATTRIBUTE, CALLED}
             if ways and name not in bound:
                 yield value, ways
-            if is_scripts(type(value).__module__):
+            if is_user_code(type(value).__module__):
                 for attribute, part in list(getattr(value, "__dict__", {}).items()):
                     if ATTRIBUTE in read.get(attribute, ()):
                         yield part, {VALUE}

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.pickling.definitions import nested
-from grid.api.pickling.module_origin import is_scripts
+from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
 """Stands among the variables for the list of `results.append`, and the like."""
@@ -50,7 +50,7 @@ def uses_of(function: Any) -> Uses:
         left.append(value := get())
         if (
             isinstance(value, types.ModuleType)
-            and is_scripts(value.__name__)
+            and is_user_code(value.__name__)
             and value not in modules
         ):
             modules.append(value)
@@ -125,7 +125,7 @@ def _definition(owner: Any, name: str) -> Any:
 def is_own(thing: Any) -> bool:
     """Whether a function or class is the script's, or one of its own modules'."""
     name = getattr(thing, "__module__", None)
-    return isinstance(name, str) and is_scripts(name)
+    return isinstance(name, str) and is_user_code(name)
 
 
 @functools.lru_cache(256)

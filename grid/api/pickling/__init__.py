@@ -1,8 +1,34 @@
-"""How functions, arguments, results and exceptions travel between the processes of a job.
+"""Pickles the functions, arguments, results and exceptions that a job's processes exchange.
 
-`serialize.py` writes and reads segments: the pickled arguments or results of consecutive tasks.
-`functions.py` does it for functions. `pickler.py` is cloudpickle with what the grid adds: the same
-value gives the same bytes on every machine. `classes.py` keeps a class of the script the same class
-everywhere. `main_module.py` gives a worker, which never runs the script, a `__main__` with what the
-script defined.
+A job is a user's script. The script runs in one process, and its function calls (tasks) run in
+worker processes, possibly on other machines. Workers never run the script itself, so its functions
+and classes are pickled "by value", which means with their code instead of their name.
+
+These files produce the bytes that are sent:
+
+- `serialize.py` writes and reads segments, which hold the arguments or results of consecutive
+  tasks. Start here.
+- `values.py` pickles one value of a segment.
+- `class_table.py` stores each class of the script once per segment.
+- `functions.py` pickles the function that the tasks call.
+- `pickler.py` extends cloudpickle so that a value gives the same bytes on every machine.
+
+These files handle particular kinds of objects:
+
+- `classes.py` preserves the identity of the script's classes across processes.
+- `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
+  `__main__` module from them.
+- `exceptions.py` pickles exceptions with their tracebacks.
+- `paths.py` keeps machine-specific paths and secrets out of pickles.
+- `reducers.py` covers objects of the standard library that pickle rejects.
+
+These files answer questions about objects and pickles:
+
+- `compare.py` decides whether two different pickles hold the same arguments.
+- `fingerprint.py` detects that an object was changed in place.
+- `module_origin.py` tells the user's own modules from installed modules.
+- `unsendable.py` explains to the user why a function can't be pickled.
+
+Stored pickles refer to functions and classes of this package by module and name. Moving or renaming
+one of those would make the stored pickles unreadable.
 """

@@ -1,4 +1,11 @@
-"""The script's own classes that a stage's values use. Each segment brings them along once."""
+"""Pickles each of the script's classes once, however many values use the class.
+
+A worker can't import a class that the user's script defines, so the class must be sent with its
+instances. Arguments and results are sent in segments, each of which holds the values of many
+consecutive tasks (see `serialize.py`). Repeating the class in every value would waste space and
+time. A value's pickle therefore holds only a key, which is a hash of the pickled class. The
+segment's header holds the pickled classes for all keys that occur in the segment.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +21,11 @@ from grid.api.pickling.pickler import cloud_dumps
 
 
 class ClassTable:
-    """Classes as they were when they were first used.
+    """The pickled classes that a series of values uses. Each class is pickled at its first use.
 
-    `script`: what the stage's tasks have as `__main__`; None: the values are results, for a process
-    that has the script.
+    If the values are arguments, `script` describes the `__main__` module that the receiving tasks
+    will have. If the values are results, `script` is None, because the receiver already has the
+    script's definitions.
     """
 
     def __init__(self, script: main_module.Script | None = None) -> None:
@@ -25,36 +33,46 @@ class ClassTable:
         self._keys: dict[type, bytes] = {}
         self._rows: dict[bytes, tuple[str, bytes]] = {}
         self._dumped: tuple[tuple[bytes, ...], bytes] = ((), b"")
-        self.wanted = False
-        """Whether the last value needed cloudpickle: the next one probably does too."""
-        self.instances = False
-        """Whether a value was more than plain data: an exception could be in the next one."""
+        self.prefers_cloudpickle = False
+        """True if the previous value used a class from this table. The next value probably does
+        too, so `pickle_value` tries cloudpickle first.
+        """
+        self.saw_instances = False
+        """True if the previous value held more than built-in data. The next value could then
+        contain an exception, so `pickle_value` skips the fastest pickler, which would lose parts of
+        it.
+        """
         self._capture: Callable[[type], Any] | None = None
         self._watched: list[tuple[type, Any]] = []
 
     def watch(self, capture: Callable[[type], Any]) -> None:
-        """Notice from now on when a class in the table changes. `capture` notes what one is
-        like.
+        """Watch the classes that are added from here on for changes.
+
+        `capture` takes a class and returns a snapshot of it that has a `changed(class_)` method.
         """
         self._capture = capture
 
     def changed(self) -> bool:
-        """Whether a class is not what it was when it came into the table."""
+        """Return True if a watched class has changed since it was added to the table."""
         return bool(self._watched) and any(
             captured.changed(class_) for class_, captured in self._watched
         )
 
-    def at_home(self, name: str, thing: Any) -> bool:
-        """Whether the receiver's `__main__` has this object under its name, unchanged."""
+    def receiver_has(self, name: str, thing: Any) -> bool:
+        """Return True if the receiver's `__main__` module has `thing`, unchanged, under `name`.
+
+        Such an object can be pickled as its name alone.
+        """
         module = main_module.current()
+        # An object that the running task created itself is unknown to the receiver.
         if module is not None and module.named.get(name) is not thing:
-            return False  # the task made it
+            return False
         if self._script is None:
             return module is not None
         return name in self._script.names and DEFINITIONS.capture() is self._script
 
     def key(self, class_: type) -> bytes:
-        """Name the class by its content."""
+        """Add a class to the table if it is new, and return its key."""
         known = self._keys.get(class_)
         if known is None:
             data = cloud_dumps(class_)
@@ -66,7 +84,10 @@ class ClassTable:
         return known
 
     def dump(self, keys: Iterable[bytes]) -> bytes:
-        """Pickle these classes for a segment's head: the same keys give the same bytes."""
+        """Return the classes with these keys as one pickle for a segment's header.
+
+        The same set of keys always gives the same bytes.
+        """
         order = tuple(sorted(keys))
         if self._dumped[0] != order:
             self._dumped = order, pickle.dumps({key: self._rows[key] for key in order}, 5)

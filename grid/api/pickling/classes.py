@@ -1,8 +1,15 @@
-"""The identity of a class that travels by value, since no other process can import it.
+"""Preserves the identity of a class that is pickled by value, which means with its code.
 
-Such a class is the same class everywhere in the job. It keeps the identity under which it was first
-sent, derived from the job, its module, its qualified name and how many of that name came before.
-So objects come back to the driver as instances of the driver's own class, which no pickle changes.
+A worker can't import a class that the user's script defines, so it builds a copy from the pickle.
+When a task returns an instance, the script expects `isinstance(result, Point)` to hold for its
+original class. Each such class therefore gets an identifier when it is first pickled, and keeps it
+in every process of the job. Loading a pickle reuses the class that already has the identifier.
+
+cloudpickle has the same mechanism, and we share its tables, but its identifiers are random. Ours
+are a hash of the job, the class's module, its qualified name, and the number of earlier classes
+with that name. A restarted script therefore produces the same pickles as its first run.
+
+Loading a pickle never modifies a class in the process that defined the class.
 """
 
 from __future__ import annotations
@@ -23,17 +30,17 @@ _namespace = ""
 _occurrences: dict[str, int] = {}
 _names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
-"""Classes that were made in this process: no pickle changes them."""
+"""The classes that were defined in this process. Loading a pickle never modifies them."""
 _contents: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
-"""Of classes that were loaded: the key of the state that they have now."""
+"""The key (a hash of the pickle) of the version that each loaded class currently has."""
 
 
 def set_namespace(namespace: str) -> None:
-    """Derive the identities of classes first pickled from now on from `namespace`: the job, or in a
-    worker the task.
+    """Set the string from which the identifiers of new classes are derived.
 
-    The same script pickling the same classes in the same order gets the same identities (the
-    driver's replay does).
+    The script's process passes the job's id, and a worker passes a name for the current task. Two
+    runs that pickle the same classes in the same order then assign the same identifiers. A
+    restarted script relies on this to match its calls with the recorded calls.
     """
     global _namespace
     with _names_lock:
@@ -43,7 +50,9 @@ def set_namespace(namespace: str) -> None:
 
 
 def identify(thing: Any) -> str:
-    """Return the identity of a class or type variable that travels by value. It may be new."""
+    """Return the identifier of a class or type variable that is pickled by value. Assign one if it
+    has none yet.
+    """
     with _names_lock:
         with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
             known: str | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS.get(thing)
@@ -63,19 +72,25 @@ def identify(thing: Any) -> str:
 
 
 class _Loading(threading.local):
-    """What the functions below use in this thread."""
+    """The per-thread context for the functions below, which pickles call while they are loaded."""
 
     classes: Mapping[bytes, tuple[str, bytes]] = {}
-    """Identity and pickle of the classes in the segment that is being loaded, by key."""
+    """The identifier and the pickle of each class in the segment (a batch of pickled values) that
+    is being loaded, by the class's key.
+    """
     states: dict[type, list[Any]] | None = None
-    """Set while two pickles are compared: the states that they bring along for each class."""
+    """The class states that the current pickle contains, by class. They are collected only while
+    `compare.py` loads a pickle. At other times this is None.
+    """
 
 
 loading = _Loading()
 
 
 def class_at(key: bytes) -> type:
-    """Return a class of the segment that is being loaded."""
+    """Return the class that has this key in the segment being loaded. Unpickle it only if
+    necessary.
+    """
     known = main_module.loaded_classes.get(key)
     if known is not None and _contents.get(known) == key and loading.states is None:
         name: str = known.__qualname__
@@ -92,7 +107,11 @@ def class_at(key: bytes) -> type:
 
 
 def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str = "") -> Any:
-    """Return the class of this identity, else an empty one. `name`: its name in `__main__`."""
+    """Return the class with this identifier. If there is none, create an empty class with
+    `make(*arguments)`.
+
+    `name` is the class's name in the `__main__` module, or "" if it has none there.
+    """
     known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
     found = make(*arguments) if known is None else known
     main_module.define_class(name, found, known is not None)
@@ -100,7 +119,9 @@ def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str =
 
 
 def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any:
-    """Return the type parameter or NewType of this identity."""
+    """Return the type parameter or NewType with this identifier. If there is none, create it with
+    `make(*arguments)`.
+    """
     known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
     return (
         cloudpickle._lookup_class_or_track(identity, make(*arguments)) if known is None else known
@@ -108,7 +129,10 @@ def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any
 
 
 def settle_class(class_: type, state: Any) -> None:
-    """Give a loaded class its state, also if this process knew the class already."""
+    """Set the attributes of a class from its pickled state, even if the class was loaded before.
+
+    A class is left unchanged if this process defined it, or if `main_module.keeps` protects it.
+    """
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)
     if class_ not in _own and not main_module.keeps(class_):
@@ -117,5 +141,6 @@ def settle_class(class_: type, state: Any) -> None:
         if "reduce" in state[1]:
             copyreg.pickle(class_, state[1]["reduce"])
         members: Any = class_
-        for name, attributes in state[1].get("members", {}).items():  # made without their __init__
+        # The members of an enum were created without calling their `__init__`.
+        for name, attributes in state[1].get("members", {}).items():
             members[name].__dict__.update(attributes)

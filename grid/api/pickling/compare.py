@@ -1,10 +1,18 @@
-"""Compares arguments that a restarted script pickled differently than the run before.
+"""Decides whether two different pickles hold the same task arguments.
 
-Sets in another order, or one string object that is now two: such pickles differ and mean the same.
-Both are loaded, in the driver's process, and pickled again in a way that leaves such differences
-out. "The same" must never be wrong, while "different" only costs a rerun. So objects are never
-compared by their own `==`, and whatever raises is different. Classes of the script are compared by
-the state that each pickle brings along.
+When a script is restarted after a failure, its tasks get the results that were recorded in the
+first run, provided that their arguments are the same. Equal arguments can give different pickles,
+however. A set may iterate in another order, or one shared string may have become two equal strings.
+The scheduler then sends both pickles to the script's process in a `Compare` message, and this
+module answers it.
+
+Both pickles are loaded and then pickled again in a canonical form that has no such differences. A
+wrong answer of "same" would give the script a wrong result, while a wrong answer of "different"
+only runs a task again. The comparison is therefore strict:
+
+- It never uses an object's own `==`.
+- Any exception makes the arguments count as different.
+- A class that the script defines is compared by the attributes that each pickle stores for it.
 """
 
 from __future__ import annotations
@@ -25,15 +33,22 @@ from grid.ipc import wire
 from grid.ipc.channel import ChannelClosed
 
 BYTES_MAX = 8 << 20
-"""Two bodies together; more is different without a look: results must not wait behind it."""
-_SHARED = frozenset({str, bytes, tuple, frozenset, types.FunctionType})
-"""Whether one object stands in two places, or two that are alike, makes no difference to these."""
+"""The largest combined size of two pickles that are compared. Larger pickles count as different,
+because results must not be delayed by a long comparison.
+"""
+_IDENTITY_IGNORED = frozenset({str, bytes, tuple, frozenset, types.FunctionType})
+"""The types for which one object used twice is treated the same as two equal objects."""
 
-_PurePickler: Any = pickle._Pickler  # the one of C can't be told how to write sets and strings
+# The C pickler has no hooks for sets and strings, so we use the Python implementation.
+_PurePickler: Any = pickle._Pickler
 
 
 def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int], ...]:
-    """The ranges of indexes whose items are the same in both segments of a Compare."""
+    """Return an index range for each task whose arguments are the same in both runs.
+
+    `body` holds two segments (batches of pickled arguments), first the recorded one and then the
+    new one. Each range covers a single task.
+    """
     pair = _load(body, message.old_bytes, serialize.load_segment)
     if pair is None:
         return ()
@@ -45,7 +60,9 @@ def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int
 
 
 class Comparer:
-    """Answers each Compare in a thread of its own, for what is unpickled may take long."""
+    """Answers `Compare` messages in a background thread, because unpickling can take a long
+    time.
+    """
 
     def __init__(self, send: Callable[[wire.Message], None]) -> None:
         self._send = send
@@ -55,17 +72,19 @@ class Comparer:
         self._thread: threading.Thread | None = None
 
     def take(self, message: Any, body: wire.Buffer) -> None:
-        """A frame has arrived."""
+        """Queue a received message if it is a `Compare`, and ignore any other message."""
         if type(message) is wire.Compare:
             self._asked.put((message, body))
-            if self._thread is None:  # a script may count its threads: as few as in its first run
+            # The thread starts only on demand. A script may count its threads, and it should see
+            # the same number as in its first run.
+            if self._thread is None:
                 self._thread = threading.Thread(
                     target=self._answer, name="grid-comparer", daemon=True
                 )
                 self._thread.start()
 
     def stop(self) -> None:
-        """Have the thread end."""
+        """Ask the thread to exit after it has answered the queued messages."""
         self._asked.put(None)
 
     def _answer(self) -> None:
@@ -81,7 +100,11 @@ States = dict[type, list[Any]]
 def _load(
     body: wire.Buffer, split: int, load: Callable[[Any], Any]
 ) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
-    """Both halves, each with the states that it brought along for its classes."""
+    """Load the parts of `body` before and after the offset `split`.
+
+    Return each loaded part with the class states that its pickle contained. Return None if the body
+    is too large or can't be loaded.
+    """
     if len(body) > BYTES_MAX:
         return None
     view, loaded = memoryview(body), []
@@ -89,7 +112,8 @@ def _load(
         loading.states = {}
         try:
             loaded.append((load(bytes(data)), loading.states))
-        except Exception:  # of the user's __setstate__, or a module that is not here
+        # A user's `__setstate__` may raise anything, or a module may be missing.
+        except Exception:
             return None
         finally:
             loading.states = None
@@ -97,14 +121,19 @@ def _load(
 
 
 def _alike(old: Any, new: Any, old_states: States, new_states: States) -> bool:
+    """Return True if two values have the same canonical pickle."""
     try:
         return _Canonical(old_states).written(old) == _Canonical(new_states).written(new)
-    except Exception:  # of the user's __reduce__, or it lies too deep
+    # A user's `__reduce__` may raise anything, or the value may be nested too deeply.
+    except Exception:
         return False
 
 
 class _Canonical(_PurePickler):  # type: ignore[misc]
-    """Writes the same bytes for two things only if nobody could tell them apart."""
+    """A pickler that writes the same bytes for two values only if they are interchangeable.
+
+    Its output is only compared and is never loaded.
+    """
 
     dispatch_table = CloudPickler.dispatch_table
 
@@ -114,17 +143,21 @@ class _Canonical(_PurePickler):  # type: ignore[misc]
         super().__init__(self._out, 5)
 
     def written(self, value: Any) -> bytes:
-        """Write a value; return all that was written."""
+        """Pickle a value, and return all bytes that this pickler has written."""
         self.save(value)
         return self._out.getvalue()
 
     def memoize(self, obj: Any) -> None:
-        """Part of pickle: from now on, write of this object only where it was."""
-        if type(obj) not in _SHARED:
+        """Let pickle write later occurrences of `obj` as back references, unless its type is in
+        `_IDENTITY_IGNORED`.
+        """
+        if type(obj) not in _IDENTITY_IGNORED:
             super().memoize(obj)
 
     def reducer_override(self, obj: Any) -> Any:
-        """Part of pickle's protocol."""
+        """Write a set in sorted order, a class as its address and state, and a function as its
+        ordinary pickle.
+        """
         kind = type(obj)
         if kind is set or kind is frozenset:
             return kind, (sorted(obj, key=lambda item: _Canonical(self._states).written(item)),)

@@ -1,11 +1,18 @@
-"""What a task's `__main__` is made of: names of the script that its functions don't use directly.
+"""Collects the global names of the user's script, so that a worker can rebuild its `__main__`
+module.
 
-A function takes with it what it uses. The rest is there for code that looks names up (see
-`main_module.py`). Rules:
+A pickled function includes the globals that its code refers to. Some code also looks up other
+globals at run time, for example through `eval` or `pickle.loads`. For such code, each function is
+sent with a snapshot of the script's remaining globals. This module takes the snapshot in the
+script's process, and `main_module.py` loads it in the worker.
 
-- it is pickled once, and again only when a name was bound to another object;
-- of data, only what the script's functions use is sent, and only if it is small;
-- what can't be pickled is missing in the task, which is an error only if the task asks for it.
+The snapshot holds three kinds of globals. Definitions are the functions, classes and similar named
+objects that the script defines. Imports are recorded by name only. All other globals are data.
+
+- The snapshot is reused until a global is rebound, or until its data or a class changes in place.
+- Data is included only if it is small and a function of the script mentions its name. If any
+  function uses a built-in such as `eval` or `globals`, all small data is included.
+- A global that can't be pickled is left out. That causes an error only if a task asks for it.
 """
 
 from __future__ import annotations
@@ -26,18 +33,24 @@ from grid.api.pickling.main_module import Rest, Script
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 
 VALUE_BYTES_MAX = 16 << 10
-"""Of one global that a task might ask for."""
+"""The size limit for the pickle of one data global in the snapshot."""
 DEFINITIONS_BYTES_MAX = 1 << 20
-"""Of all functions and classes together; of a single one an eighth, should they be more."""
-SCALARS = frozenset({int, float, complex, str, bytes, bool, type(None)})
-"""Types whose values can't change and name no class."""
+"""The size limit for the pickle of all definitions together. If they exceed it, each definition
+that is larger than an eighth of the limit is left out.
+"""
+SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
+"""The types whose values are immutable and whose pickles refer to no class."""
 _ATTRIBUTES = ("__name__", "__package__", "__file__", "__doc__")
 
 
-class _Captured:
-    """The script's names at one time, and what travels of them."""
+class _Snapshot:
+    """A snapshot of the script's globals. Its `script` attribute is the form that is sent to
+    workers.
 
-    def __init__(self, values: Mapping[str, Any], before: _Captured | None) -> None:
+    `before` is the previous snapshot, whose pickles are reused where they are still valid.
+    """
+
+    def __init__(self, values: Mapping[str, Any], before: _Snapshot | None) -> None:
         self.count = len(values)
         self.definitions = {
             name: value for name, value in values.items() if _is_definition(name, value)
@@ -47,14 +60,14 @@ class _Captured:
             for value in self.definitions.values()
             if isinstance(value, type)
         ]
-        known = before if before is not None and before.defines(self) else None
+        known = before if before is not None and before.same_definitions(self) else None
         self._used: set[str] = (
             _names_in(code for value in self.definitions.values() for code in _codes(value, 0))
             if known is None
             else known._used
         )
         used = self._used
-        asks = not main_module.LOOKUPS.isdisjoint(used)
+        looks_names_up = not main_module.LOOKUPS.isdisjoint(used)
         others = {
             name: value
             for name, value in values.items()
@@ -66,22 +79,23 @@ class _Captured:
         self.data = {
             name: value
             for name, value in others.items()
-            if name not in imported and (asks or name in used)
+            if name not in imported and (looks_names_up or name in used)
         }
         self._watched = {**self.definitions, **self.data}
         missing: dict[str, str] = {}
-        if before is not None:  # what was too large is not tried again and again
+        # A value that failed to pickle is not tried again until its name is rebound.
+        if before is not None:
             missing.update(
                 {
                     name: why
-                    for name, why in before._left.items()
+                    for name, why in before._omitted_data.items()
                     if self.data.get(name) is before.data[name]
                 }
             )
         self._pickled = _dump_values(
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
-        self._left: dict[str, str] = dict(missing)
+        self._omitted_data: dict[str, str] = dict(missing)
         self._dumped: tuple[bytes, dict[str, str], bytes] = (
             known._dumped if known else _dump_definitions(self.definitions)
         )
@@ -99,8 +113,10 @@ class _Captured:
         )
         self.script: Script = before.script if before is not None and same else script
 
-    def defines(self, other: _Captured) -> bool:
-        """Whether both have the same functions and classes, with the same attributes."""
+    def same_definitions(self, other: _Snapshot) -> bool:
+        """Return True if both snapshots have the same definitions, and their classes have the same
+        attributes.
+        """
         return (
             list(self.definitions) == list(other.definitions)
             and all(map(is_, self.definitions.values(), other.definitions.values()))
@@ -110,14 +126,16 @@ class _Captured:
             )
         )
 
-    def holds(self, values: Mapping[str, Any]) -> bool:
-        """Whether all that travelled is bound to the same objects still."""
+    def same_bindings(self, values: Mapping[str, Any]) -> bool:
+        """Return True if the number of globals is unchanged, and no definition or data global of
+        the snapshot has been rebound.
+        """
         return len(values) == self.count and all(
             map(is_, map(values.get, self._watched), self._watched.values())
         )
 
     def unchanged(self) -> bool:
-        """Whether what travelled and can change in place has not: data and classes."""
+        """Return True if neither the pickled data nor a class has been changed in place."""
         data = {
             name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
         }
@@ -127,37 +145,55 @@ class _Captured:
 
 
 class Definitions:
-    """The aspect `main` of what is around a function."""
+    """Captures the `__main__` module in the script's process, and installs it in a worker.
+
+    This is one of the aspects of process state that are sent with a function. See
+    `grid.api.session.process_state` for the interface.
+    """
 
     name = "main"
 
     def __init__(self) -> None:
-        self._last: _Captured | None = None
+        self._last: _Snapshot | None = None
 
     def capture(self) -> Script:
-        """Return what makes a task's `__main__` like ours; the same object until it changes."""
+        """Return a snapshot of this process's `__main__`. The same object is returned until the
+        globals change.
+
+        Inside a task, return the snapshot that the task itself received.
+        """
         module = main_module.current()
         if module is not None:
             return module.script
         values = main_module.namespace()
         last = self._last
-        if last is None or not last.holds(values) or not last.unchanged():
-            last = self._last = _Captured(dict(values), last)
+        if last is None or not last.same_bindings(values) or not last.unchanged():
+            last = self._last = _Snapshot(dict(values), last)
         return last.script
 
     def changed(self, state: Script | None) -> bool:
-        """Whether something that travelled was bound to another object since."""
+        """Return True if the snapshot `state` is out of date.
+
+        This check is fast because it looks for changes in place only if a global was added, removed
+        or rebound, or if `state` is not the latest snapshot.
+        """
         last = self._last
-        if last is not None and last.script is state and last.holds(main_module.namespace()):
+        if (
+            last is not None
+            and last.script is state
+            and last.same_bindings(main_module.namespace())
+        ):
             return False
         return self.capture() is not state
 
     def release(self) -> None:
-        """The script has ended: let go of its globals."""
+        """Drop the references to the script's globals. Call this when the script has ended."""
         self._last = None
 
     def enter(self, state: Script | None) -> None:
-        """Make the `__main__` that came with a function this worker's."""
+        """Install the snapshot `state` as this worker's `__main__`. None installs an empty
+        module.
+        """
         main_module.enter(state or Script({}, (), b"", b""))
 
 
@@ -171,16 +207,23 @@ def _is_definition(name: str, value: Any) -> bool:
 
 
 def _attributes_of(class_: type) -> list[Any]:
-    """Without the note that copyreg leaves there when the first instance is pickled."""
+    """Return the attribute values of a class.
+
+    `__slotnames__` is left out, because copyreg adds it when the first instance is pickled.
+    """
     return [part for name, part in vars(class_).items() if name != "__slotnames__"]
 
 
 def same_objects(one: list[Any], other: list[Any]) -> bool:
+    """Return True if both lists hold the identical objects in the same order."""
     return len(one) == len(other) and all(map(is_, one, other))
 
 
 def _import_name(name: str, value: Any) -> tuple[str, str] | None:
-    """Module and attribute under which another process imports what the script imported."""
+    """Return the module and attribute from which another process can import `value`, or None.
+
+    The attribute is "" if the value is itself a module.
+    """
     if isinstance(value, types.ModuleType):
         return (value.__name__, "") if value.__name__ in sys.modules else None
     for module_name in (getattr(value, "__module__", None), type(value).__module__):
@@ -193,7 +236,9 @@ def _import_name(name: str, value: Any) -> tuple[str, str] | None:
 
 
 def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
-    """The code of a definition and of what it is made of."""
+    """Yield the code objects of a definition, including those of its methods and of the functions
+    that it wraps or closes over.
+    """
     if depth > 4:
         return
     if isinstance(value, types.FunctionType):
@@ -216,7 +261,7 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
 
 
 def nested(code: types.CodeType) -> Iterator[types.CodeType]:
-    """Yield this code and that of the functions and classes in it."""
+    """Yield a code object and the code of all functions and classes that are nested in it."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
@@ -224,19 +269,28 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
 
 
 def _names_in(codes: Iterable[types.CodeType]) -> set[str]:
-    """Globals and attributes that code names: to tell them apart takes a thousand times as long."""
+    """Return the names of all globals and attributes that the code mentions.
+
+    Separating the globals from the attributes would take a thousand times as long.
+    """
     return {name for code in codes for part in nested(code) for name in part.co_names}
 
 
 def _submodules(packages: Iterable[tuple[str, str]], used: set[str]) -> tuple[str, ...]:
-    """Parts of imported packages that functions reach as attributes, as `concurrent.futures`."""
+    """Return the loaded submodules that the script's functions may reach as attributes of a
+    package.
+
+    For example, `concurrent.futures` works in a worker only if the submodule is imported there too.
+    """
     prefixes = tuple(f"{module}." for module, attribute in packages if not attribute)
     names = [name for name in sys.modules if name.startswith(prefixes)]
     return tuple(sorted(name for name in names if used.issuperset(name.split(".")[1:])))
 
 
 def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str]:
-    """Return the missing names and those of all definitions that use them, directly or not."""
+    """Return the names in `missing`, plus the names of all definitions that use them directly or
+    indirectly.
+    """
     found = set(missing)
     if found:
         used = {name: _names_in(_codes(value, 0)) for name, value in definitions.items()}
@@ -250,6 +304,9 @@ def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str
 
 
 def _describe(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the module attributes of `__main__`, such as `__file__`, in a form that is valid on
+    every machine.
+    """
     found = {name: paths.portable_file(values[name]) for name in _ATTRIBUTES if name in values}
     spec = values.get("__spec__")
     return {**found, "__spec__": spec.name} if spec is not None else found
@@ -258,30 +315,31 @@ def _describe(values: Mapping[str, Any]) -> dict[str, Any]:
 # ---- pickling ------------------------------------------------------------------------------------
 
 
-class _Short(io.BytesIO):
-    """Takes so many bytes, no more."""
+class _LimitedBuffer(io.BytesIO):
+    """An in-memory file that raises OverflowError when more than `size` bytes are written to it."""
 
     def __init__(self, size: int) -> None:
         super().__init__()
-        self._left = size
+        self._bytes_left = size
 
     def write(self, data: Any) -> int:
-        """As BytesIO.write. Raises OverflowError."""
         self.count(len(data))
         return super().write(data)
 
     def count(self, size: int) -> None:
-        """Take that many bytes away from what is left."""
-        self._left -= size
-        if self._left < 0:
+        """Charge `size` bytes against the limit. Raise OverflowError if the limit is exceeded."""
+        self._bytes_left -= size
+        if self._bytes_left < 0:
             raise OverflowError("it is too large to be sent along unasked")
 
 
 def _dump(value: Any, size: int, part: str) -> bytes:
-    """Pickle a part of `__main__` to at most `size` bytes. Raises OverflowError, or what pickling
-    raised.
+    """Pickle a value in at most `size` bytes.
+
+    `part` is `main_module.DATA` or `main_module.DEFINITIONS`. Raise OverflowError if the value is
+    too large. Any error from pickling propagates.
     """
-    out = _Short(size)
+    out = _LimitedBuffer(size)
 
     def keep_in(buffer: pickle.PickleBuffer) -> bool:
         out.count(buffer.raw().nbytes)
@@ -294,23 +352,29 @@ def _dump(value: Any, size: int, part: str) -> bytes:
 
 
 def _dump_values(data: Mapping[str, Any], missing: dict[str, str]) -> dict[str, bytes]:
+    """Pickle each data global separately. For each failure, add the name and the reason to
+    `missing`.
+    """
     found = {}
     for name, value in data.items():
         try:
             found[name] = _dump(value, VALUE_BYTES_MAX, main_module.DATA)
-        except Exception as error:  # of the user's own methods, too
+        # A user's pickling methods may raise anything.
+        except Exception as error:
             missing[name] = str(error)
     return found
 
 
 def _dump_definitions(definitions: dict[str, Any]) -> tuple[bytes, dict[str, str], bytes]:
-    """Pickle the definitions together, so that they share what they shared.
+    """Pickle all definitions together, so that objects which they share stay shared.
 
-    Return the pickle, why some are missing in it, and a digest of their code.
+    Return the pickle, the reason for each definition that was left out, and a hash of the code of
+    all definitions.
     """
     missing: dict[str, str] = {}
     codes = cloud_dumps([(name, list(_codes(value, 0))) for name, value in definitions.items()])
     digest = hashlib.blake2b(codes, digest_size=16).digest()
+    # If the first attempt fails, drop the definitions that fail individually and try once more.
     for _ in range(2):
         try:
             return (

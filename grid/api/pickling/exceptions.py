@@ -1,10 +1,18 @@
-"""Exceptions travel with their attributes, notes, causes and tracebacks.
+"""Pickles exceptions so that a task's failure looks like the failure of a local call.
 
-- No constructor is called, since many take other arguments than they keep. If a class defines how
-  it is pickled, that is used.
-- A traceback travels as places in files. It is rebuilt from frames in which nothing ever ran,
-  without the grid's own.
-- What can't be sent, or is too large, is replaced by something that looks like it (`LeftBehind`).
+A task runs in a worker process, and its exception is raised again in the user's script. Plain
+pickle would drop the exception's traceback, cause and context. This module preserves them, together
+with the exception's attributes and notes.
+
+- Loading does not call the exception's constructor, because many constructors take other arguments
+  than those stored in `args`. If a class defines its own pickling, that is used instead.
+- Frames can't be pickled, so a traceback is sent as a list of source positions, without the frames
+  of the grid's own code. The receiver creates a dummy frame for each position.
+- An attribute that can't be pickled, or is too large, is replaced with a `LeftBehind` object that
+  has the same `repr`.
+
+The last two sections of the file raise such exceptions in the script and control how they are
+printed.
 """
 
 from __future__ import annotations
@@ -27,17 +35,21 @@ from grid.api.errors import RemoteTraceback, TaskError
 from grid.api.pickling import paths
 
 FRAMES_MAX = 1000
-"""Of a longer traceback the first and the last half of these travel."""
+"""The maximum number of frames that are sent. A longer traceback loses frames from its middle."""
 TEXT_MAX = 10_000
-"""Characters shown of what was left behind."""
+"""The maximum number of characters that `LeftBehind` keeps of a value's `repr`."""
 _OWN_CODE = sys.modules["grid"].__path__[0] + os.sep
 _HEAP_TYPE = 1 << 9
-"""In `type.__flags__`: the class is not one of Python's own."""
+"""The bit of `type.__flags__` that marks a class created at run time, unlike the built-in
+exceptions.
+"""
 _DESCRIPTORS = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
 
 class LeftBehind:
-    """Replaces what an exception held and could not be sent. It looks the same in messages."""
+    """A placeholder for a value in an exception that could not be sent. It has the value's `repr`
+    and `dir`, so error messages look the same.
+    """
 
     def __init__(self, value: Any) -> None:
         try:
@@ -50,23 +62,28 @@ class LeftBehind:
         return self._text
 
     def __dir__(self) -> list[str]:
-        return self._names  # Python looks here for what a misspelt attribute's name was meant to be
+        # Python uses this list for the "Did you mean" hint of an AttributeError.
+        return self._names
 
 
 class _Limit(threading.local):
     part_bytes: int | None = None
-    """None: all that an exception holds is taken for something that can be sent."""
+    """The size limit for the pickle of each argument and attribute of an exception. A value that
+    exceeds the limit or can't be pickled becomes a `LeftBehind`. None turns these checks off.
+    """
 
 
 limit = _Limit()
-"""Set by who pickles, after a first try."""
+"""The current thread's limit. The checks are slow, so callers set a limit only after a first
+attempt without one has failed.
+"""
 
 
 # ---- tracebacks ----------------------------------------------------------------------------------
 
 
 class Place(NamedTuple):
-    """Where a frame of a traceback stands."""
+    """The source position of one frame in a traceback."""
 
     file: Any
     name: str
@@ -74,13 +91,15 @@ class Place(NamedTuple):
     line: int
     end_line: int
     column: int
-    """-1: it is not known."""
+    """The column at which the failing expression starts, or -1 if it is unknown."""
     end_column: int
     names: tuple[str, ...] = ()
-    """What was defined there, if the error is that a name was not."""
+    """The variables that were defined in the frame. They are sent only for the last frame of a
+    NameError, where Python uses them for its "Did you mean" hint.
+    """
 
 
-def _is_own(trace: types.TracebackType) -> bool:
+def _is_grid_frame(trace: types.TracebackType) -> bool:
     return trace.tb_frame.f_code.co_filename.startswith(_OWN_CODE)
 
 
@@ -91,7 +110,7 @@ def _entries(trace: types.TracebackType | None) -> Iterator[types.TracebackType]
 
 
 def _dump_traceback(error: BaseException) -> tuple[Place, ...]:
-    traces = [trace for trace in _entries(error.__traceback__) if not _is_own(trace)]
+    traces = [trace for trace in _entries(error.__traceback__) if not _is_grid_frame(trace)]
     if len(traces) > FRAMES_MAX:
         traces[FRAMES_MAX // 2 : -FRAMES_MAX // 2] = []
     return tuple(
@@ -129,7 +148,13 @@ def _load_traceback(entries: tuple[Place, ...]) -> types.TracebackType | None:
 
 @functools.lru_cache(maxsize=1024)
 def _frame(*entry: Any) -> tuple[types.FrameType, int]:
-    """Return a frame whose code stands at this place, and the index of an instruction there."""
+    """Return a dummy frame for the `Place` with these fields, and the offset of an instruction at
+    that position.
+
+    Python has no constructor for frames. We compile a tiny generator with the wanted file name and
+    position, and take its frame without ever running it. The offset is -1 if no instruction
+    matches.
+    """
     place = Place(*entry)
     tree = ast.parse("lambda: (yield)", mode="eval")
     for node in ast.walk(tree):
@@ -149,8 +174,10 @@ def _frame(*entry: Any) -> tuple[types.FrameType, int]:
 
 
 def without_own_frames(trace: types.TracebackType | None) -> types.TracebackType | None:
-    """Take the grid's frames out of a traceback."""
-    kept = [entry for entry in _entries(trace) if not _is_own(entry)]
+    """Unlink the frames of the grid's own code from a traceback, and return the first remaining
+    entry.
+    """
+    kept = [entry for entry in _entries(trace) if not _is_grid_frame(entry)]
     for entry, following in itertools.zip_longest(kept, kept[1:]):
         entry.tb_next = following
     return kept[0] if kept else None
@@ -160,20 +187,23 @@ def without_own_frames(trace: types.TracebackType | None) -> types.TracebackType
 
 
 def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any:
-    """Reduce an exception for pickle. `dumps` is used to see which of its parts can be sent."""
+    """Return the tuple from which pickle rebuilds an exception, in the format of `__reduce__`.
+
+    `dumps` is the pickling function that tests whether an argument or attribute can be sent.
+    """
 
     def part(value: Any) -> Any:
         return _part(value, dumps)
 
     kind = type(error)
     cause = None if isinstance(error.__cause__, RemoteTraceback) else error.__cause__
-    around = (
+    chain = (
         cause,
         error.__context__,
         error.__suppress_context__ and error.__cause__ is cause,
         _dump_traceback(error),
     )
-    if limit.part_bytes is None and _says_how(kind):
+    if limit.part_bytes is None and _has_own_pickling(kind):
         reduced = (
             copyreg.dispatch_table[kind](error)
             if kind in copyreg.dispatch_table
@@ -184,7 +214,7 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
             return (
                 make,
                 arguments,
-                (around, (state, vars(error).get("__notes__"))),
+                (chain, (state, vars(error).get("__notes__"))),
                 None,
                 None,
                 _settle,
@@ -194,21 +224,28 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
     return (
         _make,
         (kind, given),
-        (around, (tuple(map(part, error.args)), held, _members(error, part))),
+        (chain, (tuple(map(part, error.args)), held, _members(error, part))),
         None,
         None,
         _settle,
     )
 
 
-def _says_how(kind: type[BaseException]) -> bool:
-    """Whether the class, not Python, knows how to pickle its instances."""
+def _has_own_pickling(kind: type[BaseException]) -> bool:
+    """Return True if an exception class has its own pickling method or is registered with
+    copyreg.
+    """
     methods = [name for base in kind.__mro__ if base.__flags__ & _HEAP_TYPE for name in vars(base)]
     return kind in copyreg.dispatch_table or "__reduce__" in methods or "__reduce_ex__" in methods
 
 
 def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int, str], Any]:
-    """Return what is kept outside `__dict__`, by the class's index in the `__mro__` and by name."""
+    """Return the attributes that an exception stores outside its `__dict__`, such as slots.
+
+    Each key holds the index of the defining class in the `__mro__`, and the attribute's name. The
+    `obj` of an AttributeError is never sent, since only its `repr` and `dir` are needed for the
+    message.
+    """
     found = {}
     for depth, base in enumerate(type(error).__mro__):
         if base not in (BaseException, BaseExceptionGroup, object):
@@ -228,7 +265,7 @@ def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int
 
 
 def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
-    """The value, or what stands for it where that can't be sent."""
+    """Return `value`, or a `LeftBehind` if a limit is set and the value can't be sent within it."""
     if limit.part_bytes is None or isinstance(value, (int, float, BaseException, type(None))):
         return value
     try:
@@ -236,21 +273,29 @@ def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
         if len(data) <= limit.part_bytes:
             pickle.loads(data)
             return value
-    except Exception:  # of the user's methods, too
+    # A user's pickling methods may raise anything.
+    except Exception:
         pass
     return LeftBehind(value)
 
 
 def _make(kind: type[BaseException], arguments: tuple[Any, ...]) -> BaseException:
+    """Create an empty exception without calling the constructor of its class. Pickles call this
+    function by name.
+    """
     own = next(base for base in kind.__mro__ if not base.__flags__ & _HEAP_TYPE)
     error: BaseException = own.__new__(kind, *arguments)
     return error
 
 
 def _settle(error: BaseException, state: Any) -> None:
-    """Give the exception what it had. Its own `__setattr__` is not asked: there are frozen ones."""
+    """Restore the state of an unpickled exception. Pickles call this function by name.
+
+    The class's own `__setattr__` is bypassed, because some exceptions are frozen.
+    """
     (cause, context, suppressed, trace), own = state
     set_attribute = BaseException.__setattr__
+    # The state has three parts if `_make` created the exception, and two if its class pickled it.
     if len(own) == 3:
         arguments, held, members = own
         set_attribute(error, "args", arguments)
@@ -279,11 +324,17 @@ def _ended() -> Generator[None, None, None]:
 _throwing = _ended()
 _throwing.close()
 throw = _throwing.throw
-"""Raises an exception as it is. A `raise` would change its context."""
+"""A function that raises an exception unchanged. It is the `throw` method of a closed generator. A
+`raise` statement would overwrite the exception's `__context__`.
+"""
 
 
 def adopt(error: BaseException) -> BaseException:
-    """Return a task's exception with what is being handled here as its first context."""
+    """Chain a task's exception to the exception that this thread is handling, and return it.
+
+    The handled exception becomes the oldest entry in the chain of `__context__`, as it would if the
+    task had been a local call.
+    """
     handled = sys.exception()
     seen = {id(one) for one in _contexts(handled)}
     first = [one for one in _contexts(error) if id(one) not in seen]
@@ -293,6 +344,7 @@ def adopt(error: BaseException) -> BaseException:
 
 
 def _contexts(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and its chain of contexts. Stop if the chain forms a cycle."""
     seen = set()
     while error is not None and id(error) not in seen:
         yield error
@@ -300,11 +352,16 @@ def _contexts(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__context__
 
 
-# ---- telling -------------------------------------------------------------------------------------
+# ---- printing ------------------------------------------------------------------------------------
 
 
 def tidy(error: BaseException | None) -> None:
-    """Make an exception, and what led to it, look as if its tasks had been plain calls."""
+    """Make an exception print as if the tasks had been local calls.
+
+    This removes the grid's own frames. It also removes a cause that is a `RemoteTraceback` (the
+    worker's traceback as text), except from a `TaskError`. Causes, contexts and the members of
+    exception groups are treated in the same way.
+    """
     seen: set[int] = set()
     left = [error]
     while left:
@@ -322,17 +379,21 @@ def tidy(error: BaseException | None) -> None:
 
 
 def watch_uncaught() -> None:
-    """From now on, leave the grid's frames out of the traceback that ends the script."""
+    """Install a `sys.excepthook` that hides the grid's own frames when an exception ends the
+    script.
+    """
 
-    def tidying(tell: Callable[..., None]) -> Callable[..., None]:
+    def tidying(original_hook: Callable[..., None]) -> Callable[..., None]:
         def excepthook(
             kind: type[BaseException], error: BaseException, trace: types.TracebackType | None
         ) -> None:
             tidy(error)
-            # Before Python 3.13 the built-in hook formats frames itself, with their full file
-            # names.
+            # Before Python 3.13, the built-in hook does not use the `traceback` module. It would
+            # miss the patch from `show_relative_paths` and print absolute paths.
             show = (
-                traceback.print_exception if _renames_files and tell == sys.__excepthook__ else tell
+                traceback.print_exception
+                if _renames_files and original_hook == sys.__excepthook__
+                else original_hook
             )
             show(kind, error, error.__traceback__)
 
@@ -345,8 +406,12 @@ def watch_uncaught() -> None:
 _renames_files = False
 
 
-def name_files_as_at_home(folder: str) -> None:
-    """Have tracebacks and warnings name files below this folder relative to the working folder."""
+def show_relative_paths(folder: str) -> None:
+    """Make tracebacks and warnings show the files below `folder` relative to the working folder.
+
+    `folder` holds this machine's copy of the job's files, and its absolute path means nothing to
+    the user.
+    """
     global _renames_files
     _renames_files, work = True, os.getcwd()
 

@@ -1,8 +1,10 @@
-"""Fingerprints, which tell whether an object in this process has been changed in place.
+"""Detects that an object in this process has been changed in place.
 
-A fingerprint is a checksum of the object's pickle. It therefore covers exactly the state that would
-travel to another process, including the state of extension types. It contains addresses, so it can
-only be compared with an earlier fingerprint of the same object.
+`grid.api.ref_cache` reuses a loaded object for several tasks, and must notice if a task modifies
+it. It does so by comparing fingerprints. A fingerprint is a checksum of the object's pickle. It
+therefore covers exactly the state that would be sent to another process, including the state of
+extension types. It depends on memory addresses, so it can only be compared with an earlier
+fingerprint of the same object.
 """
 
 from __future__ import annotations
@@ -16,21 +18,26 @@ from typing import Any, Final
 import cloudpickle
 
 GROWTH_MAX: Final = 8
-"""A pickle without a memo repeats shared parts, in the worst case exponentially often. The attempt
-is given up when it has grown to this multiple of the stored pickle."""
+"""The size at which an attempt to pickle is abandoned, as a multiple of the stored pickle's size.
+
+The limit is needed because a pickler without a memo writes a shared object once for each reference
+to it. In the worst case the output grows exponentially.
+"""
 
 
 def fingerprint(value: Any, stored: memoryview) -> int | None:
-    """Return a checksum of `value`, or None if it can't be pickled.
+    """Return a checksum of `value`, or None if the value can't be pickled within the size limit.
 
-    `stored` is the read-only memory from which the value was loaded. Arrays that still lie in it
-    can't have changed, so only their addresses count and their pages are never read.
+    `stored` is the read-only memory from which the value was loaded. An array that still points
+    into this memory can't have changed. Only its position and size enter the checksum, so its pages
+    are never read.
     """
     for kind in (_PlainDataPickler, _ObjectPickler):
         checksum = _Checksum(stored)
         try:
             kind(checksum, 5, buffer_callback=checksum.add_buffer).dump(value)
-        except Exception:  # a class's own pickling methods may raise anything
+        # A class's own pickling methods may raise anything.
+        except Exception:
             continue
         return checksum.value
     return None
@@ -58,7 +65,9 @@ class _Checksum:
 
 
 class _PlainDataPickler(pickle.Pickler):
-    """Pickles only built-in containers and scalars, without a memo. That is several times
+    """A pickler that accepts only built-in containers and scalars.
+
+    It keeps no memo (pickle's table of objects already written), which makes it several times
     faster.
     """
 
@@ -71,8 +80,10 @@ class _PlainDataPickler(pickle.Pickler):
 
 
 class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles any object. Classes and the globals of functions are not part of an object's
-    state.
+    """A pickler that accepts any object.
+
+    Classes and the globals of functions don't count as part of an object's state. A class is
+    therefore written as its address, and a function as its address and its closure.
     """
 
     def reducer_override(self, obj: Any) -> Any:
@@ -86,8 +97,12 @@ class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _address(view: memoryview) -> int:
-    """Return the address of a view's first byte. `from_buffer` would refuse a read-only view."""
-    buffer = (ctypes.c_void_p * 16)()  # room for a Py_buffer, whose first field is the address
+    """Return the address of a view's first byte.
+
+    This uses Python's C API because the `from_buffer` method of ctypes rejects a read-only view.
+    """
+    # This array is large enough for a Py_buffer struct, whose first field is the address.
+    buffer = (ctypes.c_void_p * 16)()
     ctypes.pythonapi.PyObject_GetBuffer(ctypes.py_object(view), buffer, 0)
     address: int = buffer[0] or 0
     ctypes.pythonapi.PyBuffer_Release(buffer)

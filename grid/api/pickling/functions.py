@@ -1,8 +1,12 @@
-"""Functions on their way to workers, with the state that they expect around them.
+"""Converts the function of a task to the bytes that are sent to workers, and back.
 
-A function's bytes are its pickle alone, unless it expects some state of its process (see
-`grid.api.session.process_state`). Then the pickled states come first, so that a worker can apply
-them before it loads the function.
+A function may depend on the state of the process that submitted it, such as the script's globals or
+a library's settings (see `grid.api.session.process_state`). A worker must apply that state before
+it unpickles the function, so the two are pickled separately:
+
+    HEAD | pickle of the states | pickle of the function
+
+If there is no state to send, the bytes are just the function's pickle.
 """
 
 from __future__ import annotations
@@ -18,17 +22,19 @@ from grid.api.pickling.unsendable import explain
 from grid.ipc.wire import Buffer
 
 MARK = 0x67
-"""First byte of a function with states around it; a pickle begins with 0x80."""
+"""The first byte of a function that is sent with states. A plain pickle begins with 0x80
+instead.
+"""
 HEAD = struct.Struct("<BQ")
-"""MARK, length of the states' pickle, which follows; then the function's."""
+"""The header, which holds MARK and the length of the states' pickle."""
 States: TypeAlias = Mapping[str, Any]
-"""What a function expects around it, by the name of what it is about."""
+"""The process state that a function needs, as one entry for each aspect (such as "main")."""
 
 
 def dump_function(function: Callable[..., Any], states: States | None = None) -> bytes:
-    """Pickle a callable with all it captures and the `states` that it expects around it.
+    """Pickle a callable, the objects that it captures, and the process `states` that it needs.
 
-    Raises TypeError that names it when something in it can't be pickled.
+    If pickling fails, raise a TypeError that names the callable and explains the cause.
     """
     try:
         return wrap(cloud_dumps(function), states or {})
@@ -38,22 +44,27 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
 
 
 def load_function(data: Buffer) -> Callable[..., Any]:
-    """Load a callable, without what it expects around it. Raises whatever its imports raise."""
+    """Load a callable without applying its states. Errors from the imports that it needs
+    propagate.
+    """
     function: Callable[..., Any] = pickle.loads(unwrap(data)[1])
-    main_module.answer()
+    main_module.complete_if_needed()
     return function
 
 
 def wrap(function: bytes, states: States) -> bytes:
-    """Return the bytes as which a function's pickle travels."""
+    """Combine a pickled function and its states into the bytes that are sent to workers."""
     if not states:
         return function
-    around = pickle.dumps(dict(states), 5)
-    return b"".join((HEAD.pack(MARK, len(around)), around, function))
+    pickled_states = pickle.dumps(dict(states), 5)
+    return b"".join((HEAD.pack(MARK, len(pickled_states)), pickled_states, function))
 
 
 def unwrap(data: Buffer) -> tuple[bytes, memoryview]:
-    """Return the pickled states (b"": none) and the function's pickle."""
+    """Split the result of `wrap` into the pickled states and the pickled function.
+
+    The first part is b"" if there are no states.
+    """
     view = memoryview(data)
     if not len(view) or view[0] != MARK:
         return b"", view
@@ -61,7 +72,7 @@ def unwrap(data: Buffer) -> tuple[bytes, memoryview]:
     return bytes(view[HEAD.size : HEAD.size + length]), view[HEAD.size + length :]
 
 
-def load_states(around: bytes) -> States:
-    """Load what `unwrap` returned first."""
-    states: States = pickle.loads(around) if around else {}
+def load_states(pickled_states: bytes) -> States:
+    """Unpickle the states that `unwrap` returned."""
+    states: States = pickle.loads(pickled_states) if pickled_states else {}
     return states

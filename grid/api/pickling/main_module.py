@@ -1,15 +1,21 @@
-"""`__main__` in a task: a module that has what the script defined, though no worker runs the
-script.
+"""Gives a worker a `__main__` module that holds the definitions of the user's script.
 
-Much code looks names up in `sys.modules["__main__"]`: pickle, multiprocessing, typing, `eval`. So a
-worker has such a module for each function that it was sent. Rules:
+A worker receives pickled functions and never runs the script. But pickle, multiprocessing, typing
+and `eval` all look up names in `sys.modules["__main__"]`. The worker therefore builds a substitute
+module, a `TaskMain`, from a snapshot of the script's globals. `definitions.py` takes that snapshot
+in the script's process.
 
-- its `__dict__` is the globals of the script's functions;
-- what the function did not bring along (`Script.rest`) is loaded when a name is missing, so tasks
-  that never ask for it pay nothing;
-- each function has its own module, with its own copy of the script's classes, and so sees the
-  script as it was when the function was sent;
-- the `__main__` of a process that runs a script itself is never changed.
+- The module's `__dict__` serves as the globals of the script's functions.
+- At first the module holds only the function to be called and the globals that the function uses.
+  The remaining globals (the "rest") are loaded when a name is not found, so a task that needs none
+  of them pays nothing.
+- Each function that is sent has its own module, with its own copy of the script's classes. It
+  therefore sees the script as it was when the function was sent.
+- The `__main__` of a process that runs a script itself is never changed.
+
+For example, suppose that a task calls `pickle.loads` on data that names `__main__.Point`, a class
+that the task's code never mentions. The lookup reaches `TaskMain.__getattr__`, which loads the rest
+and returns the class.
 """
 
 from __future__ import annotations
@@ -50,34 +56,44 @@ CALLED, DEFINITIONS, DATA = (
     "all functions, without theirs",
     "data, which names them",
 )
-"""What of `__main__` a pickle is about."""
+"""The three parts of `__main__` that a pickler can be writing. CALLED is a task's function with the
+globals that it uses. DEFINITIONS is all functions and classes, without their globals. DATA is a
+global variable, whose pickle refers to functions and classes by name only.
+"""
 
 
 class Rest(typing.NamedTuple):
-    """What else `__main__` had than what a function brings along. Each part loads by itself."""
+    """The script's globals that are loaded only on demand. Each part can be loaded separately."""
 
     imported: dict[str, tuple[str, str]]
-    """Of other modules: module and attribute ("": the module itself), by name."""
+    """The module and attribute that each imported name refers to. The attribute is "" if the name
+    refers to the module itself.
+    """
     submodules: tuple[str, ...]
-    """Imported somewhere as parts of packages."""
+    """The submodules to import, because the script's functions reach them as attributes of a
+    package.
+    """
     values: dict[str, bytes]
-    """Pickled: data that the script's functions use."""
+    """The pickle of each global variable that the script's functions use, by name."""
     definitions: bytes
-    """Pickled: its functions, classes and the like, by name."""
+    """The pickle of a dictionary of the script's functions, classes and similar named objects."""
     missing: dict[str, str]
-    """Why what else there was stayed at home, by name."""
+    """The reason why a global could not be sent, by name."""
 
 
 class Script:
-    """The `__main__` that a function expects. `rest`: a pickled Rest; `code`: a digest."""
+    """A snapshot of the script's `__main__` module, which is sent with a function.
+
+    `rest` is a pickled `Rest`, and `code` is a hash of the code of the script's definitions.
+    """
 
     def __init__(
         self, attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes
     ) -> None:
         self.attributes = attributes
-        """`__file__` and its kin."""
+        """The module's own attributes, such as `__file__` and `__doc__`."""
         self.names = names
-        """Of the definitions in `rest`."""
+        """The names of the definitions in `rest` that don't depend on a missing global."""
         self.rest = rest
         self.code = code
         self.module: TaskMain | None = None
@@ -95,21 +111,21 @@ def _load_script(
     global _last_rest
     if rest != _last_rest:
         _last_rest = rest
-    # the functions of a script have one rest, mostly: it is kept once
+    # The functions of one script usually have an equal `rest`, so they share one copy of it.
     return Script(attributes, names, _last_rest, code)
 
 
 class TaskMain(types.ModuleType):
-    """A worker's `__main__` while one function runs."""
+    """The module that is a worker's `__main__` while the tasks of one function run."""
 
     __slots__ = (
-        "asked",
         "classes",
         "definitions",
         "loaded_classes",
         "loading",
         "missing",
         "named",
+        "needs_all_names",
         "script",
     )
 
@@ -117,20 +133,26 @@ class TaskMain(types.ModuleType):
         super().__init__("__main__")
         self.script: Script = script
         self.named: dict[str, Any] = {}
-        """The script's own things that arrived, by name."""
+        """The script's functions and other named objects that `define` has created, by name."""
         self.classes: Any = weakref.WeakValueDictionary()
-        """cloudpickle's, while this module is the one."""
+        """The table of classes by identifier that cloudpickle uses while this module is
+        `__main__`.
+        """
         self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = (
             weakref.WeakValueDictionary()
         )
-        self.asked = False
-        """Whether a loaded function looks names up by their text, so that all must be there."""
+        self.needs_all_names = False
+        """True if a loaded function uses a built-in such as `eval`. Such lookups bypass
+        `__getattr__`, so the rest must be loaded before the function runs.
+        """
         self.loading: set[int] | None = None
-        """While the rest is loaded: addresses of what was here before, which stays as it is."""
+        """The ids of the objects that existed before the rest began to load, and that must keep
+        their state. It is None except while the rest is loading.
+        """
         self.missing: dict[str, str] | None = None
-        """Once the rest is loaded: why there is nothing under a name."""
+        """The reason why a global is unavailable, by name. It is None until the rest is loaded."""
         self.definitions = b""
-        """While the rest is loaded: the pickle of the script's functions and classes."""
+        """The pickle of the script's functions and classes, while it is waiting to be loaded."""
         attributes = dict(script.attributes)
         spec = attributes.pop("__spec__", None)
         _dict_of(self).update(
@@ -139,7 +161,9 @@ class TaskMain(types.ModuleType):
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
-        """All the script's names: who asks for the whole dictionary looks for some of them."""
+        """Return all of the script's globals. The caller may look for any name, so the rest is
+        loaded first.
+        """
         self.complete()
         return _dict_of(self)
 
@@ -156,7 +180,9 @@ class TaskMain(types.ModuleType):
         )
 
     def complete(self) -> None:
-        """Load what is not here yet."""
+        """Load the rest of the script's globals, once. Failures are recorded in `missing` instead
+        of being raised.
+        """
         if self.missing is not None or not self.script.rest:
             return
         rest = Rest(*pickle.loads(self.script.rest))
@@ -172,13 +198,17 @@ class TaskMain(types.ModuleType):
             for name, data in rest.values.items():
                 self._add(name, functools.partial(pickle.loads, data))
             self._define()
-        except Exception as error:  # of a module that is not here, or of the script's own code
+        # A module may be missing on this machine, or the script's own code may raise.
+        except Exception as error:
             self.missing = dict.fromkeys(self.script.names, f"it can't be loaded here: {error}")
         finally:
             self.loading = None
 
     def _define(self) -> None:
-        """Load the script's functions and classes, if its data has not needed them before."""
+        """Load the script's functions and classes, unless they are loaded already.
+
+        Unpickling a global variable can trigger this early, through `__getattr__`.
+        """
         data, self.definitions = self.definitions, b""
         if data:
             for name, value in pickle.loads(data).items():
@@ -200,35 +230,44 @@ def _imported(module: str, attribute: str) -> Any:
 
 
 def current() -> TaskMain | None:
-    """This process's `__main__` if it is a task's."""
+    """Return this process's `__main__` if it is a `TaskMain`, and None otherwise."""
     module = sys.modules.get("__main__")
     return module if type(module) is TaskMain else None
 
 
 def namespace() -> dict[str, Any]:
-    """The globals of this process's `__main__`, as they are."""
+    """Return the globals of this process's `__main__`, without loading the rest."""
     module = sys.modules.get("__main__")
     return _dict_of(module) if isinstance(module, types.ModuleType) else {}
 
 
 loaded_classes: weakref.WeakValueDictionary[bytes, type] = weakref.WeakValueDictionary()
-"""Classes that came with segments, by their keys. Each task's `__main__` has its own."""
+"""The classes that were loaded with arguments or results, by their key in the `ClassTable`. `enter`
+replaces this table, because each `TaskMain` has its own.
+"""
 
 
 def enter(script: Script) -> None:
-    """Make the `__main__` that a function expects this process's."""
+    """Install the module for `script` as this process's `__main__`. Create the module on first
+    use.
+    """
     global loaded_classes
     if script.module is None:
         script.module = TaskMain(script)
     sys.modules["__main__"] = script.module
-    if "__mp_main__" in sys.modules:  # multiprocessing's other name of it
+    # multiprocessing keeps an alias of `__main__` under this name.
+    if "__mp_main__" in sys.modules:
         sys.modules["__mp_main__"] = script.module
     cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = script.module.classes
     loaded_classes = script.module.loaded_classes
 
 
 def name_of(thing: Any) -> str:
-    """Return the name in `__main__` of a function, sentinel or the like; "" if it has none."""
+    """Return the global name under which `__main__` defines `thing`, or "" if there is none.
+
+    Only objects whose identity matters have such a name: functions, type variables and similar
+    typing objects, sentinels, and objects that pickle themselves by name.
+    """
     kind: Any = type(thing)
     values = namespace()
     if kind in _NAMED:
@@ -239,7 +278,8 @@ def name_of(thing: Any) -> str:
     if kind.__reduce__ is not _REDUCE:
         try:
             own = thing.__reduce__()
-        except Exception:  # whatever it raises
+        # A user's `__reduce__` may raise anything.
+        except Exception:
             return ""
         return own if isinstance(own, str) and values.get(own) is thing else ""
     if not is_bare(thing) or constant_name(thing):
@@ -251,7 +291,11 @@ def name_of(thing: Any) -> str:
 
 
 class Globals:
-    """Stands in a pickle for the globals of the script's functions. `base`: how they begin."""
+    """A placeholder in a pickle for the globals of the script's functions.
+
+    In a worker it loads as the dictionary of the current `TaskMain`. Elsewhere it loads as `base`,
+    which holds only attributes such as `__name__`.
+    """
 
     def __init__(self, base: dict[str, Any]) -> None:
         self._base = base
@@ -266,12 +310,16 @@ def _globals(base: dict[str, Any]) -> dict[str, Any]:
 
 
 def named(name: str) -> Any:
-    """What `__main__` has under this name."""
+    """Return the attribute of `__main__` with this name."""
     return getattr(sys.modules["__main__"], name)
 
 
 def define(name: str, make: Callable[..., Any], arguments: tuple[Any, ...]) -> Any:
-    """Make one of the script's own things, and let a task's `__main__` have it under its name."""
+    """Create one of the script's named objects with `make(*arguments)`. In a worker, also bind it
+    to `name` in `__main__`.
+
+    While the rest is loading, an object that already exists under the name is reused.
+    """
     module = current()
     if module is None:
         return make(*arguments)
@@ -284,7 +332,11 @@ def define(name: str, make: Callable[..., Any], arguments: tuple[Any, ...]) -> A
 
 
 def define_class(name: str, class_: type, known: bool = True) -> None:
-    """Let a task's `__main__` have a class under its name. `known`: it was here before."""
+    """Bind a class to `name` in a worker's `__main__`, unless the name is empty or dotted.
+
+    `known` says that the class existed before the current pickle. Loading the rest does not change
+    such a class.
+    """
     module = current()
     if module is not None:
         if known and module.loading is not None:
@@ -294,7 +346,7 @@ def define_class(name: str, class_: type, known: bool = True) -> None:
 
 
 def explain(error: BaseException) -> None:
-    """Add to a NameError why the script's name is not there, if that is known."""
+    """Add a note to a NameError that says why the global was not sent, if the reason is known."""
     module = current()
     if (
         module is not None
@@ -303,18 +355,26 @@ def explain(error: BaseException) -> None:
         and error.name in module.missing
     ):
         error.add_note(
-            f"{error.name} was not sent with the function that is called: {module.missing[error.name]}"
+            f"{error.name} was not sent with the function that is called: "
+            f"{module.missing[error.name]}"
         )
 
 
 def keeps(thing: Any) -> bool:
-    """Whether a thing was here before the rest is loaded, which brings it again."""
+    """Return True if the rest is loading and `thing` existed before.
+
+    The rest contains a second copy of the object, whose state must not overwrite the state in use.
+    """
     module = current()
     return module is not None and module.loading is not None and id(thing) in module.loading
 
 
 def annotations_of(thing: Any) -> dict[str, Any]:
-    """Return the annotations; as text if a name in them is undefined, which Python 3.14 allows."""
+    """Return the annotations of a function or class.
+
+    Python 3.14 allows undefined names in annotations. In that case, return the annotations as
+    strings.
+    """
     try:
         return thing.__annotations__  # type: ignore[no-any-return]
     except NameError:
@@ -326,12 +386,17 @@ def annotations_of(thing: Any) -> dict[str, Any]:
 def state_of(
     function: types.FunctionType, used: dict[str, Any]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return what cloudpickle's `_function_setstate` takes. `used`: the globals that are sent."""
+    """Return a function's state in the format of cloudpickle's `_function_setstate`.
+
+    `used` holds the globals to send with the function.
+    """
     cells = function.__closure__ or ()
     captured = [*used.values(), *map(cloudpickle._get_cell_contents, cells)]
     submodules = cloudpickle._find_imported_submodules(function.__code__, captured) if used else []
     slots = {
-        "__name__": "".join(function.__name__),  # never the same object as a name in its code
+        # Pickle writes a back reference when it meets the same string object twice. Copying the
+        # names makes the bytes independent of which strings happen to be shared.
+        "__name__": "".join(function.__name__),
         "__qualname__": "".join(function.__qualname__),
         "__annotations__": annotations_of(function),
         "__kwdefaults__": function.__kwdefaults__,
@@ -348,14 +413,21 @@ def state_of(
 
 
 ASKS = b"_looks_names_up"
-"""In the pickle of a function that does: all names have to be there before it runs."""
+"""A marker in the pickle of a function that uses one of the `LOOKUPS`. All globals must be loaded
+before such a function runs.
+"""
 LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
-"""Builtins with which a function finds names that its code doesn't tell."""
+"""The built-ins through which a function can reach globals that its code doesn't name."""
 _WORD = r"[^\W\d]\w*"
 
 
 def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
-    """Add to a function's pickled state what it finds without naming it in its code."""
+    """Extend a function's pickled state, `slots`, for globals that the function looks up at run
+    time.
+
+    This sets the `ASKS` marker if necessary. It also adds the globals that are named in string
+    annotations, and the modules that are named in formula strings.
+    """
     values, used = function.__globals__, slots["__globals__"]
     if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)):
         slots[ASKS.decode()] = True
@@ -365,28 +437,30 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
                 if name in values:
                     used.setdefault(name, values[name])
     for text in function.__code__.co_consts:
-        # statsmodels evaluates "y ~ np.log(x)" in its caller's globals
+        # statsmodels evaluates a formula such as "y ~ np.log(x)" in its caller's globals.
         if isinstance(text, str) and "~" in text:
             for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
                 if isinstance(values.get(name), types.ModuleType):
                     used.setdefault(name, values[name])
 
 
-def answer() -> None:
-    """Once a function is loaded: have all names there if it looks some up by their text."""
+def complete_if_needed() -> None:
+    """Load the rest of the globals if a loaded function uses one of the `LOOKUPS`. Call this after
+    unpickling a task's function.
+    """
     module = current()
-    if module is not None and module.asked:
+    if module is not None and module.needs_all_names:
         module.complete()
 
 
 def settle_function(
     function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]
 ) -> None:
-    """Fill a function that was loaded."""
-    asks = state[1].pop(ASKS.decode(), False)
+    """Restore the state of an unpickled function, unless `keeps` protects the function."""
+    looks_names_up = state[1].pop(ASKS.decode(), False)
     if keeps(function):
         return
     module = current()
-    if asks and module is not None:
-        module.asked = True
+    if looks_names_up and module is not None:
+        module.needs_all_names = True
     cloudpickle._function_setstate(function, state)

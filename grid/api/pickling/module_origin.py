@@ -1,6 +1,10 @@
-"""Where a module comes from: the script's own folders, an installed package, or Python itself.
+"""Tells the user's own modules from those of installed packages and of Python itself.
 
-`import grid` loads this file, so it imports nothing that a script would notice.
+The user's own modules lie beside the script or on PYTHONPATH. The difference matters because these
+modules are sent with a job and count as part of the script, while other modules count as libraries.
+
+`import grid` loads this file. To avoid side effects on the script, the file imports only basic
+standard modules.
 """
 
 from __future__ import annotations
@@ -19,13 +23,19 @@ _LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 
 def is_installed(path: str) -> bool:
-    """Whether a module of this file belongs to an installed package or to Python's library."""
+    """Return True if the file at `path` belongs to an installed package or to the standard
+    library.
+    """
     return path.startswith(_LIBRARY) or any(part in path for part in _PACKAGES)
 
 
 def is_own(path: Any) -> bool:
-    """Whether a module of this file is the script's own: beside it or on PYTHONPATH."""
-    # Python itself may lie in the project
+    """Return True if the file at `path` is one of the user's own modules.
+
+    Such a file lies below the script's folder, the first entry of `sys.path` or an entry of
+    PYTHONPATH, and was not installed there by pip.
+    """
+    # Installed files are ruled out first, because Python itself may lie in the project's folder.
     if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):
         return False
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
@@ -42,7 +52,9 @@ def is_own(path: Any) -> bool:
 
 @functools.lru_cache(256)
 def _installed_in(folder: str) -> frozenset[str]:
-    """Return the names of the files and folders that `pip install --target` has put there."""
+    """Return the names of the files and folders that `pip install --target` has put into
+    `folder`.
+    """
     names: set[str] = set()
     try:
         for name in os.listdir(folder):
@@ -57,11 +69,11 @@ def _installed_in(folder: str) -> frozenset[str]:
 
 
 def is_own_module(name: str) -> bool:
-    """Whether the loaded module of this name travels with the job."""
+    """Return True if the module with this name is loaded and is one of the user's own modules."""
     return is_own(getattr(sys.modules.get(name), "__file__", None))
 
 
 @functools.lru_cache(4096)
-def is_scripts(name: Any) -> bool:
-    """Whether code that is loaded from the module of this name is the script's own."""
+def is_user_code(name: Any) -> bool:
+    """Return True if `name` is "__main__" or the name of one of the user's own modules."""
     return name == "__main__" or (name not in sys.stdlib_module_names and is_own_module(name))

@@ -1,13 +1,21 @@
-"""Paths that mean the same on every machine: in the script's folder, the working folder or
-sys.path.
+"""Keeps machine-specific paths and secret values out of pickles.
 
-A job's code lies in another folder on each peer, and Python may, too. So a path in a pickled
-function (its file name, `__file__`, a captured `HERE = Path(__file__).parent`) travels as
-"{script}/data.txt" and is loaded as a path of the machine that loads it. A function's bytes are the
-same everywhere.
+A job (a user's script) is unpacked into a different folder on each machine, and Python may be
+installed in a different place too. A path that is pickled on one machine would therefore be wrong
+on the next. It would also make the pickle of a function differ from machine to machine. This module
+solves the problem in two ways.
 
-Values of `--env` travel as references in the same way, so that `TOKEN = os.environ["TOKEN"]` at the
-top of a script doesn't put the token into the job's log.
+1. While a function is pickled, the pickler replaces its paths with `PortablePath` objects. This
+   covers the function's file name, `__file__`, and captured values such as `HERE =
+   Path(__file__).parent`. The pickle then holds a text such as "{script}/data.txt", and the process
+   that loads it substitutes its own folder for the placeholder.
+2. Arguments and results can hold a path inside any string, and pickle has no hook for strings.
+   `relocatable` therefore searches the finished pickle for the job's folder. It replaces each
+   string that contains the folder with a call that rebuilds the string at load time.
+
+The second method also hides the values that the user passed with `--env`, which are called sealed
+values here. Pickles are stored in the job's log. Without this step, `TOKEN = os.environ["TOKEN"]`
+at the top of a script would put the token into the log.
 """
 
 from __future__ import annotations
@@ -20,13 +28,17 @@ from typing import Any
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
 _roots: list[tuple[str, str]] = []
-"""(folder, what stands for it), the longest first; behind links, too."""
+"""Pairs of a folder and its placeholder, longest folder first. Each folder is also listed with its
+symbolic links resolved.
+"""
 _folders: dict[str, str] = {}
-"""What a mark stands for."""
+"""The folder that each placeholder stands for in this process."""
 
 
 def set_folders(script: str, work: str) -> None:
-    """Say where this process has the script's folder and its working folder ("": it has none)."""
+    """Record the script's folder and the working folder of this process. Pass "" for a folder that
+    the process doesn't have.
+    """
     given = [
         (folder.rstrip(os.sep), mark)
         for folder, mark in ((script, _SCRIPT), (work, _WORK))
@@ -36,12 +48,14 @@ def set_folders(script: str, work: str) -> None:
     _roots[:] = sorted([*given, *behind_links], key=lambda root: -len(root[0]))
     _folders.clear()
     _folders.update({mark: folder for folder, mark in given})
-    _of_file.cache_clear()
+    _portable_file.cache_clear()
     resolve.cache_clear()
 
 
 class PortablePath:
-    """Stands in a pickle for a path, and is loaded as that path on the machine that loads it."""
+    """A path that starts with a placeholder. Unpickling turns it into a plain string with the
+    loading process's own path.
+    """
 
     __slots__ = ("text",)
 
@@ -53,7 +67,9 @@ class PortablePath:
 
 
 def portable(value: Any) -> Any:
-    """Return a PortablePath for a path in the script's or working folder, else the value itself."""
+    """Return a PortablePath if `value` is a string that names a path in the script's folder or the
+    working folder. Return any other value unchanged.
+    """
     if type(value) is str:
         for folder, mark in _roots:
             if value.startswith(folder) and (
@@ -64,16 +80,21 @@ def portable(value: Any) -> Any:
 
 
 def portable_file(path: Any) -> Any:
-    """The same for a source file. In a job's process it may also be Python's or installed."""
+    """Return a PortablePath for the path of a source file, or the path unchanged if no placeholder
+    applies.
+
+    Unlike `portable`, this also covers files below an entry of `sys.path`, such as the standard
+    library and installed packages. It has no effect before `set_folders` has recorded a folder.
+    """
     return (
-        _of_file(path, tuple(sys.path))
+        _portable_file(path, tuple(sys.path))
         if _roots and type(path) is str and os.path.isabs(path)
         else path
     )
 
 
 @functools.lru_cache(maxsize=1024)
-def _of_file(path: str, search: tuple[str, ...]) -> Any:
+def _portable_file(path: str, search: tuple[str, ...]) -> Any:
     found = portable(path)
     if found is not path:
         return found
@@ -87,7 +108,9 @@ def _of_file(path: str, search: tuple[str, ...]) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def resolve(text: str) -> str:
-    """Return the path that this text stands for here, or the text itself if there is none."""
+    """Replace the placeholder at the start of `text` with this process's folder. Return the text
+    unchanged if there is no such folder.
+    """
     mark = text[: text.find("}") + 1]
     rest = text[len(mark) :]
     if mark in _folders:
@@ -103,17 +126,21 @@ def resolve(text: str) -> str:
 # ---- paths in arguments and results --------------------------------------------------------------
 
 _code = ""
+"""The folder that contains the job's files on this machine, or "" if `set_code` was not called."""
 _code_bytes = b""
 SEALED_CHARS_MIN = 8
-"""A shorter value is no secret, and would be found by chance in many pickles, each of which is then
-parsed.
+"""The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
+occur by chance in many pickles, and each of those would have to be parsed.
 """
 _sealed: list[str] = []
 _sealed_bytes: list[bytes] = []
 
 
 def set_sealed(values: list[str]) -> None:
-    """Set the texts that all processes of the job have, and that no pickle shall hold."""
+    """Record the secret strings that must not appear in any pickle.
+
+    A pickle refers to a secret by its index, so every process of the job must pass the same list.
+    """
     _sealed[:] = sorted(
         (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
     )
@@ -121,73 +148,100 @@ def set_sealed(values: list[str]) -> None:
 
 
 def set_code(folder: str) -> None:
-    """Set where this process has the job's folders: paths there are rewritten in all texts."""
+    """Record the folder that contains the job's files on this machine, so that `relocatable`
+    replaces it in all strings.
+    """
     global _code, _code_bytes
     _code, _code_bytes = folder, os.fsencode(folder)
 
 
 def reduce_path(value: Any) -> tuple[Any, ...] | None:
-    """Reduce a Path of a submitted job to one string, in which `relocatable` finds the job's
-    folders.
+    """Reduce a `Path` to a call with a single string, so that `relocatable` can find the job's
+    folder in it.
 
-    Python pickles each part of a path separately. Return None for other values and processes. Only
-    the grid's own picklers use this: users' pickles and cache keys must not change.
+    Python would pickle each component of the path separately. Return None if the value is not a
+    `PosixPath`, or if `set_code` was not called. Only the grid's own picklers use this function,
+    because users' pickles and cache keys must not change.
     """
     return (type(value), (str(value),)) if type(value) is pathlib.PosixPath and _code else None
 
 
 def relocatable(data: bytes) -> bytes:
-    """Return a pickle whose texts name the job's folders as the process that loads it has them."""
+    """Return an equivalent pickle whose strings contain neither the job's folder nor a sealed
+    value.
+
+    The process that loads the pickle inserts its own folder and its own copy of each sealed value.
+    """
     return _rewrite_strings(data) if needs_rewriting(data) else data
 
 
 def needs_rewriting(data: Any) -> bool:
-    """Return whether a part of a pickle, as bytes or a bytearray, needs `relocatable`."""
+    """Return True if `data` contains the job's folder or a sealed value.
+
+    `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
+    """
     if _code_bytes and _code_bytes in data:
         return True
     return any(map(data.__contains__, _sealed_bytes)) if _sealed_bytes else False
 
 
 def relocatable_text(data: bytes) -> Any:
-    """Return output as text if it names the job's folders, else as it is: see `relocatable`."""
+    """Decode a task's printed output if it contains the job's folder. Otherwise return the bytes
+    unchanged.
+
+    `relocatable` rewrites only strings, so it would miss a path inside a bytes object.
+    """
     return data.decode("utf-8", "surrogateescape") if _code_bytes and _code_bytes in data else data
 
 
 def _rewrite_strings(data: bytes) -> bytes:
-    import pickletools  # it takes a millisecond, and few pickles name a folder
+    """Copy a pickle opcode by opcode, and encode each of its strings with `_string_opcodes`."""
+    # The import takes a millisecond, and few pickles need it.
+    import pickletools
 
     operations = list(pickletools.genops(data))
     ends = [at for _, _, at in operations[1:]]
     parts: list[bytes] = []
     for (operation, argument, start), end in zip(operations, [*ends, len(data)], strict=True):
-        if operation.name in _TEXTS:
-            parts.append(_text(str(argument)))
-        elif operation.name != "FRAME":  # which tells lengths; a pickle does without
+        if operation.name in _STRING_OPCODES:
+            parts.append(_string_opcodes(str(argument)))
+        # Frames are optional, and their lengths would be wrong after the rewrite, so we drop them.
+        elif operation.name != "FRAME":
             parts.append(data[start:end])
     return b"".join(parts)
 
 
-_TEXTS = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
+_STRING_OPCODES = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 
 
-def _text(text: str) -> bytes:
+def _string_opcodes(text: str) -> bytes:
+    """Return pickle opcodes that build `text` without containing the job's folder or a sealed
+    value.
+
+    If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
+    pieces.
+    """
     if _code and _code in text:
-        return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(map(_text, text.split(_code)))
+        return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(
+            map(_string_opcodes, text.split(_code))
+        )
     for number, value in enumerate(_sealed):
         if value in text:
             return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
                 number,
-                b"".join(map(_text, text.split(value))),
+                b"".join(map(_string_opcodes, text.split(value))),
             )
     data = text.encode("utf-8", "surrogatepass")
     return b"X" + len(data).to_bytes(4, "little") + data
 
 
 def unsealed(number: int, *pieces: str) -> str:
-    """Called by pickles: join the pieces with a value of `--env`."""
+    """Join the pieces with the sealed value at index `number`. Pickles call this function by
+    name.
+    """
     return _sealed[number].join(pieces)
 
 
 def joined(*pieces: str) -> str:
-    """Called by pickles: join the pieces with this process's path of the job's folders."""
+    """Join the pieces with the job's folder on this machine. Pickles call this function by name."""
     return _code.join(pieces)

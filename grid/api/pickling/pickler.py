@@ -1,8 +1,17 @@
-"""cloudpickle with what the grid adds, for functions and classes that only the script has.
+"""Extends cloudpickle, which pickles the functions and classes of the user's script by value (with
+their code).
 
-The same value gives the same bytes in every process that runs the same script. So pickles hold no
-path of this machine (see `paths.py`) and no random identity, and nothing in them is ordered by
-address or by what was imported first.
+The main addition is determinism. A restarted script reuses recorded results only if its calls match
+the recorded calls, and it may have been restarted on another machine. A value must therefore give
+the same bytes in every process that runs the same script:
+
+- Pickles hold no machine-specific paths (see `paths.py`).
+- Classes have no random identifiers (see `classes.py`).
+- Nothing is ordered by memory address or by the order of imports.
+
+The pickler also connects the script's functions to a worker's `__main__` module (see
+`main_module.py`). It uses `exceptions.py` and `reducers.py` for objects that cloudpickle rejects or
+copies incompletely.
 """
 
 from __future__ import annotations
@@ -34,20 +43,25 @@ _NAMELESS = frozenset(
         main_module.Globals,
     }
 )
-"""Much used in pickled functions, and never known by a name of its own."""
+"""Types that are frequent in pickled functions and are never pickled as a global of the script. The
+pickler skips the search for a name for them.
+"""
 _BUILTIN = frozenset(
     {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
 )
 _HOOKS = frozenset({main_module.define, main_module.settle_function, cloudpickle._make_function})
+"""Functions that pickles call while loading. They are always pickled by name."""
 
 
-def _place_values(values: dict[str, Any]) -> None:
+def _make_values_portable(values: dict[str, Any]) -> None:
+    """Replace the paths among a dictionary's values with portable paths, in place."""
     for name, value in values.items():
         if type(value) is str:
             values[name] = paths.portable(value)
 
 
 def _portable(value: Any) -> Any:
+    """Return the portable form of a module's `__file__` (a string) or `__path__` (a list)."""
     return (
         [paths.portable_file(entry) for entry in value]
         if type(value) is list
@@ -56,7 +70,11 @@ def _portable(value: Any) -> Any:
 
 
 class _Source:
-    """The name of a notebook's cell, whose text only `linecache` has. The text travels with it."""
+    """The file name of a notebook cell, together with the cell's source code.
+
+    The source exists only in `linecache`. Unpickling adds it to the receiver's `linecache`, so that
+    tracebacks can show it, and returns the name.
+    """
 
     def __init__(self, name: str, lines: list[str]) -> None:
         self.name = name
@@ -75,6 +93,9 @@ _sources: dict[str, _Source] = {}
 
 
 def _file_of(code: types.CodeType) -> Any:
+    """Return the object to pickle as a code object's file name: a portable path, a `_Source`, or
+    the plain name.
+    """
     name = code.co_filename
     found = paths.portable_file(name)
     if found is not name or name not in linecache.cache or os.path.exists(name):
@@ -82,17 +103,18 @@ def _file_of(code: types.CodeType) -> Any:
     lines = linecache.getlines(name)
     known = _sources.get(name)
     if known is None or known.lines is not lines:
-        # the same one for each function in it: it is pickled once
+        # All functions of a cell share one `_Source`, so that a pickle holds the source only once.
         known = _sources[name] = _Source(name, lines)
     return known if lines else name
 
 
 def _reduce_code(code: types.CodeType) -> Any:
     make, parts = cloudpickle._code_reduce(code)
-    # One tuple that stands in two places here may be two where the code was loaded: as copies they
-    # give the same bytes.
+    # Two fields may share one tuple in this process, but have separate tuples in a process that
+    # unpickled the code. Copying the tuples gives the same bytes in both cases.
     copied = [(*part,) if type(part) is tuple else part for part in parts]
-    copied[10] = _file_of(code)  # tracebacks and `inspect` read the source there
+    # Field 10 is `co_filename`, through which tracebacks and `inspect` find the source.
+    copied[10] = _file_of(code)
     return make, tuple(copied)
 
 
@@ -117,7 +139,11 @@ def _reduce_path(path: Any) -> Any:
 
 
 class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """`table`: a ClassTable for classes that are sent by value; None: they are written in place."""
+    """A deterministic variant of cloudpickle's pickler.
+
+    If `table` is a `ClassTable`, each class that is pickled by value goes into the table, and the
+    pickle holds only its key. If `table` is None, such classes are written into the pickle itself.
+    """
 
     dispatch_table = ChainMap(
         {
@@ -137,14 +163,16 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         super().__init__(file, 5, buffer_callback)
         self._table = table
         self.used: dict[bytes, None] = {}
-        """Keys of the classes that what was dumped refers to."""
+        """The keys of the table's classes that the pickle refers to."""
         self.exceptions = False
-        """Whether it held any."""
+        """True if the pickler has met an exception object."""
         self.part = main_module.CALLED
-        """What of the script's `__main__` is pickled."""
+        """The part of the script's `__main__` that is being pickled. See `main_module.CALLED`."""
         self._globals: main_module.Globals | None = None
         self.by_value: list[Any] = []
-        """The functions and classes in it that no other process imports."""
+        """The functions and classes that were written with their code, because no other process can
+        import them.
+        """
 
     def reducer_override(self, obj: Any) -> Any:
         if type(obj) in _NAMELESS:
@@ -158,7 +186,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(obj, BaseException):
             self.exceptions = True
             return exceptions.reduce_exception(obj, cloud_dumps)
-        if isinstance(obj, types.ModuleType):  # of a class of its own, as mpmath is
+        # This is an instance of a subclass of ModuleType, such as the mpmath module.
+        if isinstance(obj, types.ModuleType):
             return cloudpickle._module_reduce(obj)
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and (
@@ -170,6 +199,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return type, (reducers.NAMELESS_TYPES[obj],)
         if obj in _BUILTIN or cloudpickle._should_pickle_by_reference(obj):
             return super().reducer_override(obj)
+        return self._reduce_class(obj)
+
+    def _reduce_class(self, obj: type[Any]) -> Any:
+        """Reduce a class that other processes can't import."""
         identity = classes.identify(obj)
         name = obj.__qualname__
         if main_module.namespace().get(name) is not obj:
@@ -181,11 +214,15 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.used[key] = None
             return classes.class_at, (key,)
         self.by_value.append(obj)
+        # `state[0]` holds the class's attributes. We add our own entries to `state[1]`, and
+        # `classes.settle_class` reads them.
         make, arguments, state, _, _, _ = super().reducer_override(obj)
-        # copyreg's note, made when the first instance is pickled
+        # copyreg adds this attribute when the first instance is pickled, so it would make the bytes
+        # depend on earlier events.
         state[0].pop("__slotnames__", None)
-        _place_values(state[0])
-        # cloudpickle takes them for something that Python makes again
+        _make_values_portable(state[0])
+        # On Python 3.14 cloudpickle drops the annotations, because it assumes that Python will
+        # compute them again.
         if sys.version_info >= (3, 14):
             state[0].pop("__annotations_cache__", None)
             state[0]["__annotations__"] = main_module.annotations_of(obj)
@@ -202,15 +239,18 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             )
             state[1]["members"] = {name: vars(members[name]) for name in members}
             for name in members:
-                state[0].pop(name, None)  # an alias
+                # An alias of a member would otherwise remain as a class attribute.
+                state[0].pop(name, None)
         elif "__slots__" in state[0] and typing.NamedTuple not in arguments[2]:
             arguments[3]["__slots__"] = state[0].pop("__slots__")
             for name in [
                 name for name, part in state[0].items() if type(part) is types.MemberDescriptorType
             ]:
-                del state[0][name]  # of slots with private names
+                # Python recreates slot descriptors. cloudpickle misses those with private names.
+                del state[0][name]
         for name in [name for name, part in state[0].items() if type(part).__name__ == "CField"]:
-            del state[0][name]  # ctypes makes them of `_fields_`
+            # ctypes recreates these descriptors from `_fields_`.
+            del state[0][name]
         registered = state[0].get("_abc_impl")
         if registered:
             registered.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
@@ -224,16 +264,23 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         )
 
     def _reduce_class_method(self, method: types.MethodType) -> Any:
-        """Don't look the method up in its class when loading: the class may not have it yet."""
+        """Reduce a bound class method to its function and its class.
+
+        Looking the method up by name could fail while loading, because a class that is pickled by
+        value may not have its attributes yet.
+        """
         by_name = cloudpickle._should_pickle_by_reference(method.__self__)
         return NotImplemented if by_name else (types.MethodType, (method.__func__, method.__self__))
 
     def _reduce_named(self, obj: Any) -> Any:
-        """Reduce what `__main__` may have under a name; to that name if the receiver has it."""
+        """Reduce an object that is not a class, and that may be a named global of the script.
+
+        If the receiver's `__main__` already has the object, the pickle holds only its name.
+        """
         name = main_module.name_of(obj)
         if name and (
             self.part is main_module.DATA
-            or (self._table is not None and self._table.at_home(name, obj))
+            or (self._table is not None and self._table.receiver_has(name, obj))
         ):
             return main_module.named, (name,)
         if isinstance(obj, types.FunctionType):
@@ -249,6 +296,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return main_module.define, (name, reduced[0], reduced[1]), *reduced[2:]
 
     def _dynamic_function_reduce(self, func: Any) -> Any:
+        """Reduce a function by value. This overrides cloudpickle's method of the same name."""
         if reducers.is_dispatcher(func):
             return reducers.reduce_dispatcher(func)
         self.by_value.append(func)
@@ -290,24 +338,30 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _classes_in(value: Any) -> list[type]:
-    """The classes that would travel by value with this."""
+    """Return the classes whose code a pickle of `value` would include."""
     pickler = CloudPickler(io.BytesIO())
     pickler.dump(value)
     return [part for part in pickler.by_value if isinstance(part, type)]
 
 
 def can_send(value: Any, loss: str) -> bool:
-    """Return whether a value can be pickled; else warn once. `loss` precedes "can't be sent"."""
+    """Return True if `value` can be pickled. Otherwise warn the user once and return False.
+
+    `loss` describes the value in the warning, which reads "{loss} can't be sent: {error}".
+    """
     try:
         cloud_dumps(value)
-    except Exception as error:  # of the user's own methods, too
+    # A user's pickling methods may raise anything.
+    except Exception as error:
         warn(f"{loss} can't be sent: {error}", about=loss)
         return False
     return True
 
 
 def cloud_dumps(value: Any) -> bytes:
-    """Pickle with cloudpickle and our identities."""
+    """Pickle a value with `CloudPickler`, and remove this machine's job folder and the job's
+    secrets from the result.
+    """
     out = io.BytesIO()
     CloudPickler(out).dump(value)
     return paths.relocatable(out.getvalue())

@@ -1,11 +1,16 @@
-"""How to pickle objects of the standard library that pickle refuses, or knows only by name.
+"""Pickles objects of the standard library that pickle rejects or can only refer to by name.
 
-Examples are wrappers of `functools.cache`, `NewType`s, locks and rows of sqlite3. Rules:
+A user's function must be sent to workers with everything that it uses. That often includes objects
+such as `functools.cache` wrappers, `NewType`s, locks and sqlite3 rows. This file has a reducer for
+each such type. A reducer returns a callable and arguments that rebuild the object, as `__reduce__`
+does. `pickler.py` finds most reducers through `TABLE` at the end of the file.
 
-- what other processes can import goes by its name, as always;
-- a sentinel (`MISSING = object()` of a module) is found by its name, never copied;
-- caches and locks arrive new, since a task has its process for itself. Conditions, queues and the
-  like are refused: whoever waits for them in another process would wait forever.
+- An object that other processes can import is pickled by name, as usual.
+- A sentinel, such as a module's `MISSING = object()`, is pickled by name, because a copy would fail
+  `is` comparisons.
+- A cache arrives empty and a lock arrives unlocked, because a task has its process to itself.
+- Conditions, queues and events are rejected, because a task that waited on a copy would wait
+  forever.
 """
 
 from __future__ import annotations
@@ -33,8 +38,8 @@ from grid.api.pickling.module_origin import is_own_module
 Reduced = str | tuple[Any, ...]
 
 
-def _named(thing: Any, name: str) -> bool:
-    """Whether a module that other processes import has this thing under its name."""
+def _is_importable(thing: Any, name: str) -> bool:
+    """Return True if other processes can import `thing` from its module under `name`."""
     return cloudpickle._lookup_module_and_qualname(thing, name=name) is not None
 
 
@@ -42,7 +47,7 @@ def _named(thing: Any, name: str) -> bool:
 
 
 def _reduce_cache(wrapper: Any) -> Reduced:
-    if _named(wrapper, wrapper.__qualname__):
+    if _is_importable(wrapper, wrapper.__qualname__):
         return str(wrapper.__reduce__())
     parameters = wrapper.cache_parameters()
     return (
@@ -57,7 +62,7 @@ def _make_cache(function: Callable[..., Any], maxsize: int | None, typed: bool) 
 
 
 def _reduce_cached_property(value: Any) -> Reduced:
-    # until 3.11
+    # Up to Python 3.11, a cached_property holds a lock, which its constructor creates again.
     return (
         type(value),
         (value.func,),
@@ -70,17 +75,22 @@ def _reduce_partial_method(method: Any) -> Reduced:
     return functools.partial(kind, method.func, *method.args, **method.keywords), ()
 
 
-_DISPATCH = vars(types.FunctionType)["__code__"].__get__(functools.singledispatch(_named))
-"""The code of whatever `functools.singledispatch` returns."""
+_DISPATCH = vars(types.FunctionType)["__code__"].__get__(functools.singledispatch(_is_importable))
+"""The code object that all functions returned by `functools.singledispatch` share."""
 
 
 def is_dispatcher(function: types.FunctionType) -> bool:
-    """Whether `functools.singledispatch` returned this: a closure over weak references."""
+    """Return True if `functools.singledispatch` created this function.
+
+    Such a function needs its own reducer, because its closure holds weak references.
+    """
     return function.__code__ is _DISPATCH
 
 
 def reduce_dispatcher(function: Any) -> Reduced:
-    """What a function that `functools.singledispatch` returned is made of."""
+    """Reduce a `functools.singledispatch` function to its default implementation, its attributes
+    and its registered implementations.
+    """
     made = ("__wrapped__", "register", "dispatch", "registry", "_clear_cache")
     attributes = {name: value for name, value in vars(function).items() if name not in made}
     state = attributes, list(function.registry.items())
@@ -97,20 +107,24 @@ def _settle_dispatcher(function: Any, state: tuple[dict[str, Any], list[tuple[ty
 
 
 def _reduce_alias(alias: Any) -> Reduced:
-    if _named(alias, alias.__name__):
+    if _is_importable(alias, alias.__name__):
         return str(alias.__name__)
     return _make_alias, (alias.__name__, alias.__value__, alias.__type_params__, alias.__module__)
 
 
 def _make_alias(name: str, value: Any, parameters: tuple[Any, ...], module: str) -> Any:
     make = functools.partial(typing.TypeAliasType, name, value, type_params=parameters)  # type: ignore[attr-defined]
-    return eval("make()", {"__name__": module, "make": make})  # its module is that of its caller
+    # A TypeAliasType takes its `__module__` from the globals of the calling frame.
+    return eval("make()", {"__name__": module, "make": make})
 
 
 def reduce_type_parameter(parameter: Any) -> tuple[Callable[..., Any], tuple[Any, ...]] | None:
-    """What a TypeVar, ParamSpec, TypeVarTuple or NewType is made of; None: it goes by its name."""
+    """Return a callable and arguments that rebuild a TypeVar, ParamSpec, TypeVarTuple or NewType.
+
+    Return None if the object can be imported and should be pickled by name.
+    """
     name, module = parameter.__name__, parameter.__module__
-    if _named(parameter, getattr(parameter, "__qualname__", name)):
+    if _is_importable(parameter, getattr(parameter, "__qualname__", name)):
         return None
     if isinstance(parameter, typing.NewType):
         return _make_new_type, (
@@ -150,20 +164,25 @@ def _make_type_parameter(
 
 
 def _reduce_method(method: types.MethodType) -> Reduced:
-    """Reduce to an attribute of the object, if it is one, so that it equals the object's own."""
-    with contextlib.suppress(Exception):  # of the object's own __getattr__, or it has no name
+    """Reduce a bound method to an attribute lookup on its object, where possible.
+
+    The loaded method then compares equal to the same method of the loaded object.
+    """
+    # The function may have no name, and the object's `__getattr__` may raise anything.
+    with contextlib.suppress(Exception):
         name = method.__func__.__name__
         if getattr(method.__self__, name) == method:
             return getattr, (method.__self__, name)
     return types.MethodType, (method.__func__, method.__self__)
 
 
-# ---- a process's own -----------------------------------------------------------------------------
+# ---- objects that belong to one process ----------------------------------------------------------
 
 
 def _reduce_condition(condition: Any) -> Reduced:
     raise TypeError(
-        "cannot pickle what threads wait at, as queues, events and futures: another process can't wake them"
+        "cannot pickle what threads wait at, as queues, events and futures: "
+        "another process can't wake them"
     )
 
 
@@ -175,11 +194,15 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
 
 
 NAMELESS_TYPES = {type(kind): kind for kind in (ctypes.Structure, ctypes.Union)}
-"""Metaclasses that no module has under their name, and a class of each."""
+"""The metaclasses that can't be imported by name, each with a class that it created. Such a
+metaclass is pickled as the call `type(that_class)`.
+"""
 
 
 def _reduce_library(library: Any) -> Reduced:
-    """What `ctypes` loaded, with what the script has said of its functions."""
+    """Reduce a ctypes library to its name and the signatures that the script has set on its
+    functions.
+    """
     functions = {
         name: (function.restype, function.argtypes)
         for name, function in vars(library).items()
@@ -196,17 +219,22 @@ def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, 
     return library
 
 
-# ---- what standard modules find ------------------------------------------------------------------
+# ---- the environment, regex matches, directory entries and database rows -------------------------
 
 MATCHED_MAX = 64 << 10
-"""Characters of a text that goes along with each match in it."""
+"""The maximum length of the searched string of a `re.Match`. The whole string is pickled with each
+match.
+"""
 
 
 def _reduce_environment(variables: Any) -> Reduced:
-    """By value, `from os import environ` would send all secrets of a notebook's shell to other
-    machines.
+    """Reduce `os.environ` to a reference to the receiver's own environment.
+
+    If it were pickled by value, `from os import environ` in a notebook would send all secrets of
+    the user's shell to other machines.
     """
-    if variables is not os.environ and variables is not os.environb:  # a copy that the script made
+    # A copy that the script made is ordinary data.
+    if variables is not os.environ and variables is not os.environb:
         return dict, (dict(variables),)
     return _environment, (variables is os.environb,)
 
@@ -216,10 +244,11 @@ def _environment(as_bytes: bool) -> Any:
 
 
 def _reduce_match(match: re.Match[Any]) -> Reduced:
-    """As the call that finds it again."""
+    """Reduce a `re.Match` to a call of its pattern that finds the same match again."""
     if len(match.string) > MATCHED_MAX:
         raise TypeError(
-            f"cannot pickle a match in a text of {len(match.string)} characters: take the groups that you need"
+            f"cannot pickle a match in a text of {len(match.string)} characters: "
+            "take the groups that you need"
         )
     for start, end in ((match.pos, match.endpos), (match.start(), match.endpos), match.span()):
         for how in ("search", "match", "fullmatch"):
@@ -234,7 +263,9 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
 
 
 class DirEntry:
-    """Does what an `os.DirEntry` does, which only `os.scandir` makes."""
+    """A substitute for an unpickled `os.DirEntry`, since only `os.scandir` can create a real
+    one.
+    """
 
     def __init__(self, path: Any) -> None:
         self.path = path
@@ -272,7 +303,7 @@ def _make_row(kind: Any, names: tuple[str, ...], values: tuple[Any, ...]) -> Any
 
 @functools.lru_cache(64)
 def _cursor(names: tuple[str, ...]) -> Any:
-    """A cursor whose rows have these columns."""
+    """Return a cursor with these column names. The constructor of `sqlite3.Row` requires one."""
     import sqlite3
 
     quoted = (name.replace('"', '""') for name in names)
@@ -284,7 +315,12 @@ def _cursor(names: tuple[str, ...]) -> Any:
 
 
 def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduced:
-    """What an object is made of that is known by its name in `__main__`."""
+    """Reduce a named global of the script to a call that creates it, using the reducer in `table`
+    if there is one.
+
+    An object that would pickle itself by name is rebuilt from its class and attributes instead,
+    because the receiver does not have that name yet.
+    """
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
     return (
@@ -295,10 +331,11 @@ def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduce
 
 
 def is_bare(value: Any) -> bool:
-    """Whether an object has nothing but its class."""
+    """Return True if an object has no state, so that its pickle would hold only its class."""
     try:
         reduced = value.__reduce_ex__(5)
-    except Exception:  # it can't be pickled
+    # The object can't be pickled at all.
+    except Exception:
         return False
     return (
         reduced[0] is copyreg.__newobj__ and reduced[1] == (type(value),) and not any(reduced[2:])  # type: ignore[attr-defined]
@@ -306,16 +343,18 @@ def is_bare(value: Any) -> bool:
 
 
 def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
-    """What a module has for others to import, and of which a copy would be something else; None: it
-    is nothing like that.
+    """Reduce a module's sentinel or singleton to its name, because a copy could not replace it.
+    Return None for any other value.
 
-    `classes` returns those that would travel by value with an object.
+    `classes` is a function that returns the classes whose code an object's pickle would include.
     """
-    return reduce_constant(value) or _reduce_only_one(value, classes)
+    return reduce_constant(value) or _reduce_singleton(value, classes)
 
 
 def reduce_constant(value: Any) -> Reduced | None:
-    """Reduce a sentinel, such as `dataclasses.MISSING`, to its name in a module; None: not one."""
+    """Reduce a sentinel, such as `dataclasses.MISSING`, to its name in a module. Return None for
+    any other value.
+    """
     kind: Any = type(value)
     plain: Any = object
     if (
@@ -331,17 +370,24 @@ def reduce_constant(value: Any) -> Reduced | None:
 
 
 def constant_name(value: Any) -> tuple[str, str] | None:
-    """Module and name of a bare object that a module has for others to import."""
+    """Return the module and name under which a stateless object can be imported, or None.
+
+    If there are several names, choose one in a way that does not depend on the order of imports.
+    """
     kind = type(value)
-    if kind is object:  # any module's
-        if id(value) not in _marks:
+    # A plain `object()` has no module of its own, so all loaded modules are searched.
+    if kind is object:
+        if id(value) not in _sentinel_names:
             modules = {
                 name: module
                 for name, module in sys.modules.items()
                 if name not in ("__main__", "__mp_main__")
             }
-            _marks[id(value)] = value, min(_names_in(modules, kind).get(id(value), [None]), key=str)
-        return _marks[id(value)][1]
+            _sentinel_names[id(value)] = (
+                value,
+                min(_names_in(modules, kind).get(id(value), [None]), key=str),
+            )
+        return _sentinel_names[id(value)][1]
     if kind.__module__ == "__main__":
         return None
     known = _constants.get(kind)
@@ -353,7 +399,9 @@ def constant_name(value: Any) -> tuple[str, str] | None:
 
 
 def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[str, str]]]:
-    """The modules and names of what they have of a kind, by address."""
+    """Find the globals of `modules` whose type is exactly `kind`. Return their (module, name) pairs
+    by the object's `id`.
+    """
     found: dict[int, list[tuple[str, str]]] = {}
     for module_name, module in modules.items():
         for name, member in (
@@ -364,26 +412,29 @@ def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[st
     return found
 
 
-def _reduce_only_one(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
-    """What an installed package has made once for all, as `mpmath.mp`, by its name there; None: it
-    is nothing like that.
+def _reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
+    """Reduce a singleton of an installed package, such as `mpmath.mp`, to its name. Return None for
+    any other value.
 
-    There is only one if the package has made classes for it that can't be imported: a copy would
-    have others, and be of no use.
+    A global of a package counts as a singleton if it uses classes that the package created at run
+    time and that can't be imported. A copy would come with copies of those classes, and would not
+    work with the rest of the package.
     """
     kind = type(value)
-    if kind not in _only_ones:
+    if kind not in _singletons:
         module, found = str(kind.__module__), {}
         while module not in ("", "__main__", "builtins") and not is_own_module(module):
             found.update(_names_in({module: sys.modules.get(module)}, kind))
             module = module.rpartition(".")[0]
-        _only_ones[kind] = {address: (names[0], None) for address, names in found.items()}
-    known = _only_ones[kind]
+        _singletons[kind] = {address: (names[0], None) for address, names in found.items()}
+    known = _singletons[kind]
     name, only = known.get(id(value), (None, False))
     if name is None or getattr(sys.modules.get(name[0]), name[1], None) is not value:
         return None
     if only is None:
-        known[id(value)] = name, False  # this is asked again while its classes are looked for
+        # `classes` pickles the value, which calls this function again. This entry ends the
+        # recursion.
+        known[id(value)] = name, False
         homes = [class_.__module__ for class_ in classes(value) if class_.__module__ != "__main__"]
         only = any(home in sys.modules and not is_own_module(home) for home in homes)
         known[id(value)] = name, only
@@ -394,20 +445,26 @@ def _find_constant(module: str, name: str) -> Any:
     return getattr(importlib.import_module(module), name)
 
 
-_marks: dict[int, tuple[Any, tuple[str, str] | None]] = {}
-"""What `constant_name` found for each `object()`; it is kept, so that its address stays its own."""
+_sentinel_names: dict[int, tuple[Any, tuple[str, str] | None]] = {}
+"""The result of `constant_name` for each plain `object()`, by `id`. Each entry keeps its object
+alive, so that the id can't be reused.
+"""
 _constants: weakref.WeakKeyDictionary[type, dict[int, list[tuple[str, str]]]] = (
     weakref.WeakKeyDictionary()
 )
-"""Of the module of each kind."""
-_only_ones: weakref.WeakKeyDictionary[type, dict[int, tuple[tuple[str, str], bool | None]]] = (
+"""The result of `_names_in` for each type, searched in the module that defines the type."""
+_singletons: weakref.WeakKeyDictionary[type, dict[int, tuple[tuple[str, str], bool | None]]] = (
     weakref.WeakKeyDictionary()
 )
-"""By type and address: the name of an object in its package, and whether it is the only one."""
+"""The candidates for singletons, by type and `id`. Each entry holds the object's module and name,
+and whether it is a singleton (None if that has not been checked yet).
+"""
 
 
 class _Table(dict[type, Callable[[Any], Reduced]]):
-    """With types of modules that only some scripts import."""
+    """A table of reducers by type. It also recognizes `sqlite3.Row` without importing sqlite3,
+    which few scripts need.
+    """
 
     def __missing__(self, kind: type) -> Callable[[Any], Reduced]:
         if kind is getattr(sys.modules.get("sqlite3"), "Row", None):
@@ -418,7 +475,7 @@ class _Table(dict[type, Callable[[Any], Reduced]]):
 TABLE: dict[type, Callable[[Any], Reduced]] = _Table()
 TABLE |= {
     types.MethodType: _reduce_method,
-    type(functools.lru_cache(_named)): _reduce_cache,
+    type(functools.lru_cache(_is_importable)): _reduce_cache,
     functools.cached_property: _reduce_cached_property,
     functools.partialmethod: _reduce_partial_method,
     type(threading.Lock()): lambda _: (threading.Lock, ()),

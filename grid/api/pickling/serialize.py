@@ -1,11 +1,18 @@
-"""Segments: the pickled arguments or results of a short run of tasks.
+"""Writes and reads segments. A segment holds the pickled arguments or results of consecutive tasks.
 
-- Objects are frozen when they are added: a task or generator may reuse them afterwards.
-- Large buffers are aligned to ALIGNMENT bytes, so that a mapped segment is used in place.
-- A segment's bytes depend on its items alone. Classes of `__main__` travel once per segment, and
-  items name them by their content, so an item's digest doesn't involve the pickled classes.
+Segments are the unit in which arguments and results are sent between the script's process and the
+workers, and in which they are stored. Each task's value in a segment is called an item.
+`grid.ipc.segment_format` describes the byte layout.
 
-`grid.ipc.segment_format` describes the bytes.
+- An item is pickled when it is added, because a task or generator may reuse the object afterwards.
+  Large buffers are not copied at that point (see `values.Pickled`).
+- Large buffers are aligned to ALIGNMENT bytes, so that arrays can use a memory-mapped segment
+  without a copy.
+- A segment's bytes depend only on its items.
+- Each class that the script defines is stored once per segment. An item refers to the class by a
+  hash of its pickle, so an item can be hashed without reading the pickled classes.
+
+A result can also carry file changes, which describe the files that the task wrote.
 """
 
 from __future__ import annotations
@@ -45,35 +52,50 @@ from grid.ipc.segment_format import (
 from grid.ipc.wire import Buffer, Read
 
 EXCEPTION_BYTES_MAX = 1 << 20
-"""Of a larger exception only the text reaches the caller, since it travels in a frame."""
+"""The size limit for a pickled exception, which has to fit into a single message. If an exception
+can't be reduced to this size, the caller receives only its text.
+"""
 READ_BYTES_MIN = 64 << 10
-"""Where less of a blob is read, that has no say in where the task runs."""
+"""The number of bytes that a task must read from a blob (a stored file) before the blob's location
+influences where the task runs.
+"""
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
 
 
 class SegmentError(ValueError):
-    """The bytes are no segment."""
+    """The bytes are not a valid segment."""
 
 
 # ---- writing segments ----------------------------------------------------------------------------
 
 
 class SegmentWriter:
-    """Gathers values into one segment. `table`: their classes, which several segments may share."""
+    """Collects values into one segment.
+
+    `kind` says how an item is passed to a function (see `Segment`). `table` collects the script's
+    classes that the values use, and several writers may share it.
+    """
 
     flags = 0
-    """Further ones for the head: see `grid.ipc.verification`."""
+    """Additional flags for the segment's header. See `grid.ipc.verification`."""
 
     def __init__(self, kind: int = ONE, table: ClassTable | None = None) -> None:
         self.kind = kind
         self.count = 0
         self.size = 0
-        """Bytes gathered so far, but for scalars not flushed yet."""
+        """The approximate number of bytes collected so far. Numbers that `add` has queued count
+        only after `flush`.
+        """
         self.reads: list[Read] = []
-        """Of blobs, by the position of the value that names them."""
+        """The large reads of blobs (stored files) that the items will cause, each with the position
+        of its item.
+        """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
+        """The consecutive scalars that are waiting to be pickled together, which is faster than
+        pickling each one.
+        """
         self._run_size = 0
         self._rows: list[bytes] = []
         self._parts: list[Buffer] = []
@@ -83,11 +105,11 @@ class SegmentWriter:
         self._files: list[tuple[int, list[Any]]] = []
 
     def attach(self, position: int, files: list[Any]) -> None:
-        """Have the value at this position bring these changes of files along."""
+        """Attach a task's file changes to the item at `position`."""
         self._files.append((position, files))
 
     def add(self, value: Any) -> None:
-        """Add one value, frozen as it is now. If pickling raises, nothing is added."""
+        """Add one value in its current state. If pickling raises an exception, nothing is added."""
         if type(value) in SCALARS and not is_large(value):
             self._run.append(value)
             self.count += 1
@@ -101,7 +123,9 @@ class SegmentWriter:
         self.add_pickled(pickle_value(value, self._table, large))
 
     def add_scalars(self, values: list[Any]) -> None:
-        """Add numbers. They make one chunk with the scalars beside them."""
+        """Add a list of numbers. They are pickled together with the scalars before and after
+        them.
+        """
         size = len(pickle.dumps(values, 5))
         self._run += values
         self._run_size += size
@@ -109,7 +133,7 @@ class SegmentWriter:
         self.count += len(values)
 
     def flush(self) -> None:
-        """Pickle the scalars gathered."""
+        """Pickle the scalars that are waiting."""
         if self._run:
             self.count -= len(self._run)
             self.size -= self._run_size
@@ -118,7 +142,7 @@ class SegmentWriter:
             self.add_batch(run)
 
     def add_batch(self, values: Sequence[Any]) -> None:
-        """Add the values of a range, or of a sequence of scalars that nobody will change."""
+        """Add all values of a range or of a sequence of scalars, as a single pickle."""
         if self._run:
             self.flush()
         data = relocatable(pickle.dumps(values, 5))
@@ -128,7 +152,9 @@ class SegmentWriter:
         self.count += len(values)
 
     def add_pickled(self, item: bytes | Pickled) -> None:
-        """Add what `pickle_value` or `pickle_call` returned for this writer's class table."""
+        """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's class
+        table.
+        """
         if self._run:
             self.flush()
         self.count += 1
@@ -152,11 +178,16 @@ class SegmentWriter:
 
     @property
     def refs(self) -> tuple[str, ...]:
-        """Hex names of the blobs its tasks will read."""
+        """The hexadecimal names of the blobs that must be fetched before the segment's tasks
+        run.
+        """
         return tuple(self._refs)
 
     def finish(self) -> tuple[list[Buffer], int]:
-        """Return the segment's parts and its length in bytes, a multiple of ALIGNMENT."""
+        """Return the segment as a list of consecutive parts, and its length in bytes.
+
+        The length is a multiple of ALIGNMENT.
+        """
         self.flush()
         classes = self._table.dump(self._classes) if self._classes else b""
         flags = self.flags | HAS_REFS if self._refs else self.flags
@@ -180,13 +211,16 @@ class SegmentWriter:
             end += padding + view.nbytes
         padding = -end % ALIGNMENT
         front = b"".join((head, *self._rows, *table, classes))
+        # A small segment is joined into one part. A large segment stays in parts, to avoid a copy.
         if end < 4 * OUT_OF_BAND_BYTES:
             return [b"".join((front, *self._parts, *tail, bytes(padding)))], end + padding
         return [front, *self._parts, *tail, bytes(padding)], end + padding
 
 
 def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], tuple[str, ...]]:
-    """Return the parts of a segment with these items, and the names of the blobs it refers to."""
+    """Return the parts of a segment that holds `items`, and the names of the blobs that the items
+    need.
+    """
     writer = SegmentWriter(kind)
     for item in items:
         writer.add(item)
@@ -197,14 +231,22 @@ def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], t
 
 
 class Segment(NamedTuple):
-    """Items of one kind (ONE, MANY or CALL)."""
+    """The loaded items of a segment.
+
+    `kind` is ONE if each item is a single argument, MANY if it is a tuple of arguments, and CALL if
+    it is a pair of `args` and `kwargs`. `has_refs` is true if an item needs a blob.
+    """
 
     kind: int
     items: Sequence[Any]
     has_refs: bool
 
     def bind(self, function: Callable[..., Any]) -> Callable[[Any], Any]:
-        """Return a callable that takes one item. Refs stay Refs (see `grid.api.refs.bind`)."""
+        """Return a callable that takes one item and calls `function` with the item's arguments.
+
+        A `Ref` among the arguments is passed unchanged. `grid.api.refs.bind` replaces Refs with
+        their values.
+        """
         if self.kind == ONE:
             return function
         if self.kind == MANY:
@@ -215,15 +257,19 @@ class Segment(NamedTuple):
 def _read_tables(
     view: memoryview,
 ) -> tuple[int, int, list[tuple[int, int, int]], list[memoryview], int, int]:
-    """Return kind, flags, CHUNKs, buffers, where the classes' pickle begins, and its length."""
+    """Parse a segment's header and tables. Raise SegmentError if they are invalid.
+
+    Return the kind, the flags, the rows of the chunk table, the out-of-band buffers, and the offset
+    and length of the pickled classes.
+    """
     try:
         magic, kind, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
         if magic != MAGIC:
-            raise SegmentError("these bytes are no segment")
+            raise SegmentError(f"these bytes are no segment: they begin with {magic!r}")
         tables = HEAD.size + CHUNK.size * chunks
         start = tables + BUFFER.size * buffers
         rows = list(CHUNK.iter_unpack(view[HEAD.size : tables]))
-        areas = (
+        out_of_band = (
             [
                 view[offset : offset + length]
                 for offset, length in BUFFER.iter_unpack(view[tables:start])
@@ -232,15 +278,19 @@ def _read_tables(
             else []
         )
     except struct.error as error:
-        raise SegmentError("these bytes are no segment") from error
-    return kind, flags, rows, areas, start, classes_length
+        raise SegmentError(f"these {len(view)} bytes are no segment: {error}") from error
+    return kind, flags, rows, out_of_band, start, classes_length
 
 
 def load_segment(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -> Segment:
-    """Load items [lo, hi) of a segment. Raises SegmentError, or what unpickling raised."""
+    """Load the items from index `lo` up to, but not including, `hi`.
+
+    Raise SegmentError if the bytes are not a segment. Errors from unpickling propagate.
+    """
     view = memoryview(data)
-    kind, flags, rows, areas, start, classes_length = _read_tables(view)
+    kind, flags, rows, out_of_band, start, classes_length = _read_tables(view)
     if flags & HAS_FILES:
+        # The last chunk holds file changes instead of an item.
         rows.pop()
     before = loading.classes
     if classes_length:
@@ -248,13 +298,15 @@ def load_segment(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -
         start += classes_length
     try:
         if len(rows) == 1 and rows[0][1]:
-            items: Sequence[Any] = pickle.loads(view[start:], buffers=areas)
+            items: Sequence[Any] = pickle.loads(view[start:], buffers=out_of_band)
             return Segment(
                 kind,
                 items if lo == 0 and hi in (None, len(items)) else items[lo:hi],
                 bool(flags & HAS_REFS),
             )
-        return Segment(kind, _load_chunks(view, start, rows, areas, lo, hi), bool(flags & HAS_REFS))
+        return Segment(
+            kind, _load_chunks(view, start, rows, out_of_band, lo, hi), bool(flags & HAS_REFS)
+        )
     finally:
         loading.classes = before
 
@@ -263,10 +315,15 @@ def _load_chunks(
     view: memoryview,
     start: int,
     rows: list[tuple[int, int, int]],
-    areas: list[memoryview],
+    out_of_band: list[memoryview],
     lo: int,
     hi: int | None,
 ) -> list[Any]:
+    """Unpickle the chunks that overlap the range from `lo` to `hi`, and return the items in that
+    range.
+
+    A chunk is one pickle. It holds `count` scalars, or a single item if its count is 0.
+    """
     loads = pickle.loads
     items: list[Any] = []
     index = area = 0
@@ -274,13 +331,18 @@ def _load_chunks(
         after = index + (count or 1)
         if after > lo and (hi is None or index < hi):
             chunk = view[start : start + length]
-            value = loads(chunk, buffers=areas[area : area + buffers]) if buffers else loads(chunk)
+            value = (
+                loads(chunk, buffers=out_of_band[area : area + buffers])
+                if buffers
+                else loads(chunk)
+            )
             if not count:
                 items.append(value)
             elif index < lo or (hi is not None and after > hi):
                 items.extend(value[max(lo - index, 0) : None if hi is None else hi - index])
             else:
-                items.extend(value)  # not +=, which numpy would take for an addition
+                # With `+=`, a numpy array would perform an addition instead.
+                items.extend(value)
         start += length
         area += buffers
         index = after
@@ -288,7 +350,11 @@ def _load_chunks(
 
 
 def map_file(path: str, private: bool = True) -> memoryview:
-    """Map a file. `private`: arrays in it may be written to, which never changes the file."""
+    """Map a file into memory.
+
+    If `private` is true, the memory is writable, but writes never reach the file. Otherwise the
+    memory is read-only.
+    """
     with open(path, "rb") as file:
         if not os.fstat(file.fileno()).st_size:
             return memoryview(b"")
@@ -301,10 +367,12 @@ def map_file(path: str, private: bool = True) -> memoryview:
 
 
 class ResultWriter(SegmentWriter):
-    """Gathers the values that tasks returned, each frozen when it is added."""
+    """Collects the values that tasks returned into one segment."""
 
     def add(self, value: Any) -> None:
-        """Add a task's result. Raises TypeError for a generator, or what pickling raised."""
+        """Add a task's result. Raise TypeError if it is a generator or coroutine. Errors from
+        pickling propagate.
+        """
         if isinstance(value, GENERATORS):
             what = (
                 "generator"
@@ -318,7 +386,7 @@ class ResultWriter(SegmentWriter):
 
 
 def dump_results(values: Iterable[Any]) -> list[Buffer]:
-    """Pickle the results of consecutive tasks into one segment's parts."""
+    """Return the parts of a segment that holds the results of consecutive tasks."""
     writer = ResultWriter()
     for value in values:
         writer.add(value)
@@ -326,31 +394,39 @@ def dump_results(values: Iterable[Any]) -> list[Buffer]:
 
 
 def load_results(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -> Sequence[Any]:
-    """Load the values [lo, hi) of a result segment."""
+    """Load the results from index `lo` up to, but not including, `hi`."""
     return load_segment(data, lo, hi).items
 
 
 def has_files(data: Buffer) -> bool:
-    """Whether the result segment that begins like this brings changes of files along."""
+    """Return True if a result segment carries file changes. `data` needs to hold only the segment's
+    header.
+    """
     return len(data) >= HEAD.size and bool(data[3] & HAS_FILES)
 
 
 def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
-    """Return the changes of files in a result segment, by the position of their value."""
+    """Return the file changes in a result segment, by the position of the result that they belong
+    to.
+    """
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}
-    _, _, rows, areas, start, classes_length = _read_tables(view)
+    _, _, rows, out_of_band, start, classes_length = _read_tables(view)
     start += classes_length + sum(row[0] for row in rows[:-1])
     length, _, count = rows[-1]
-    return dict(pickle.loads(view[start : start + length], buffers=areas[len(areas) - count :]))
+    return dict(
+        pickle.loads(view[start : start + length], buffers=out_of_band[len(out_of_band) - count :])
+    )
 
 
 def dump_exception(error: BaseException | None, files: list[Any] | None = None) -> bytes:
-    """Pickle an exception, with the changes of files that it brings along, or return b"" if neither
-    would survive.
+    """Return a segment that holds a task's exception and the task's file changes, `files`.
 
-    What it holds that can't be sent, or is long, is left behind.
+    The exception must fit into EXCEPTION_BYTES_MAX and must load again as the same type. If it does
+    not, two more attempts replace its unpicklable and large attributes with placeholders. If those
+    fail too, the segment holds None instead of the exception. If there are no file changes either,
+    the result is b"".
     """
     for part_bytes in (None, EXCEPTION_BYTES_MAX // 16, 0) if error is not None else ():
         limit.part_bytes = part_bytes
@@ -358,7 +434,8 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
             data = _dump_failure(error, None)
             if len(data) <= EXCEPTION_BYTES_MAX and type(load_results(data)[0]) is type(error):
                 return _dump_failure(error, files) if files else data
-        except Exception:  # of the user's methods
+        # A user's pickling methods may raise anything.
+        except Exception:
             continue
         finally:
             limit.part_bytes = None
@@ -374,7 +451,9 @@ def _dump_failure(error: BaseException | None, files: list[Any] | None) -> bytes
 
 
 def load_exception(data: Buffer) -> BaseException | None:
-    """Load what `dump_exception` returned; None if there is nothing or it can't be loaded here."""
+    """Load the exception that `dump_exception` pickled. Return None if there is none, or if this
+    process can't load it.
+    """
     if not len(data):
         return None
     try:

@@ -1,6 +1,11 @@
-"""Why a function can't travel: the way from it to the first thing that can't be pickled, in words.
+"""Builds the error message for a function that can't be pickled and so can't be sent to workers.
 
-Asked only once pickling has failed, so it may take its time: it pickles part by part.
+Pickle's own error names only the type of the offending object. This module finds the chain of
+references from the function to that object, so that the message can say "it uses load, which uses
+the global db, a sqlite3.Connection, which can't be pickled".
+
+The search pickles each part of the function separately. That is slow, but it runs only after
+pickling has already failed.
 """
 
 from __future__ import annotations
@@ -16,11 +21,17 @@ from cloudpickle import cloudpickle
 from grid.api.pickling.pickler import cloud_dumps
 
 DEPTH_MAX = 20
-"""Steps from the function to the culprit; what lies deeper is told less exactly."""
+"""The maximum number of references that the search follows. If the offending object lies deeper,
+the message names an object that contains it.
+"""
 
 
 def explain(function: Any, error: Exception) -> str:
-    """Say what of the function can't be pickled, and what to do."""
+    """Return a text that says which part of `function` can't be pickled, and how to avoid the
+    problem.
+
+    `error` is the exception that pickling the whole function raised.
+    """
     words, place, value, seen = "it uses ", "", function, {id(function)}
     for _ in range(DEPTH_MAX):
         found = next(
@@ -35,8 +46,9 @@ def explain(function: Any, error: Exception) -> str:
             break
         text, part = found
         seen.add(id(part))
+        # The user knows the queue or event that owns a Condition, so the message names the owner.
         if type(part) is threading.Condition and place:
-            break  # whoever has it is known by its own name: a queue, an event
+            break
         if place and isinstance(value, types.FunctionType | type):
             words += f"{place}, which uses "
         place, value = text, part
@@ -55,15 +67,20 @@ def explain(function: Any, error: Exception) -> str:
 
 
 def _failure(part: Any) -> Exception | None:
+    """Return the exception that pickling `part` raises, or None if pickling succeeds."""
     try:
         cloud_dumps(part)
-    except Exception as error:  # whatever its own __reduce__ raises
+    # A user's `__reduce__` may raise anything.
+    except Exception as error:
         return error
     return None
 
 
 def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
-    """What is pickled with a value: how to name it, and the thing itself."""
+    """Yield a description and the object for each part that is pickled with `value`.
+
+    `place` is the description of `value` itself.
+    """
     if isinstance(value, types.FunctionType):
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:

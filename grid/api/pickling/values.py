@@ -1,9 +1,16 @@
-"""Single pickled values, of which segments are made (see `serialize.py`).
+"""Pickles a single argument or result of a task. `serialize.py` combines these pickles into batches
+called segments.
 
-- The plain C pickler comes first, and cloudpickle only where that fails or refers to `__main__`.
-- A value's bytes don't depend on what was pickled before it.
-- Buffers of OUT_OF_BAND_BYTES or more lie outside the pickle. They are writable after loading if
-  they were before, as far as the memory allows it.
+- The standard C pickler is tried first because it is the fastest. cloudpickle is used only if the C
+  pickler fails, or if the value refers to the `__main__` module, which a worker can't import.
+- The bytes of a value never depend on the values that were pickled before it.
+- A buffer of at least OUT_OF_BAND_BYTES, such as the data of a numpy array, is kept outside the
+  pickle to avoid copies. A writable buffer is still writable after loading, provided that it is
+  loaded from writable memory.
+
+A value may refer to blobs, which are stored files that are named by the hash of their content. This
+module collects those names during pickling, so that the blobs can be fetched before the task
+starts.
 """
 
 from __future__ import annotations
@@ -26,12 +33,12 @@ from grid.api.pickling.reducers import reduce_constant
 from grid.ipc.wire import Buffer
 
 OUT_OF_BAND_BYTES = 64 << 10
-"""Below this a copy is cheaper than a buffer of its own."""
+"""The size from which a buffer is kept outside the pickle. A smaller buffer is cheaper to copy."""
 _LARGE_TYPES = frozenset({str, bytes, bytearray})
-# how protocol 5 writes the module name of anything that belongs to the script itself
+# Protocol 5 writes these bytes as the module name of anything that the script itself defines.
 _MAIN = b"\x8c\x08__main__"
 _ANY_GLOBAL = b"\x93"
-"""Opcode without which nothing but plain data is in a pickle."""
+"""The STACK_GLOBAL opcode. A pickle without this byte refers to no class or function."""
 _PICKLING_ERRORS = (
     pickle.PicklingError,
     TypeError,
@@ -43,7 +50,7 @@ _PICKLING_ERRORS = (
 
 
 class _State(threading.local):
-    """What the pickling hooks of this thread collect."""
+    """The names of the blobs that were noted while this thread pickled its current value."""
 
     def __init__(self) -> None:
         self.refs: list[str] = []
@@ -51,40 +58,52 @@ class _State(threading.local):
 
 _state = _State()
 holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""This process's objects that name a stored blob, by `id`: a checkpoint deletes no blob of
-theirs.
+"""The live objects in this process that refer to a stored blob, by their `id`. A checkpoint does
+not delete the blobs of these objects.
 """
 
 
 def note_ref(name: str) -> None:
-    """Called by objects as they are pickled: to load them takes the blob of this hex name."""
+    """Record that the value being pickled needs the blob with this hexadecimal name.
+
+    Objects that refer to a blob call this while they are pickled.
+    """
     _state.refs.append(name)
 
 
 class BlobRead(str):
-    """A blob's hex name for `note_ref` that also says how much is read of it: see `wire.Read`.
-
-    prefetch: it has to be there before the task begins.
-    """
+    """The hexadecimal name of a blob, with details of how a task will read the blob."""
 
     read: tuple[str, int, bool, tuple[str, ...]]
+    """The fields of a `wire.Read` without the task's index: the name, and the `size`, `whole` and
+    `holders` arguments of `note_read`.
+    """
     prefetch: bool
+    """True if the blob must be on the worker's machine before the task starts."""
 
 
 def note_read(
     name: str, size: int, whole: bool = True, holders: tuple[str, ...] = (), prefetch: bool = True
 ) -> None:
-    """As `note_ref`, for an object that stands for `size` bytes of the blob."""
+    """Record that the value being pickled will read `size` bytes of the blob called `name`.
+
+    `whole` says whether those bytes are the entire blob, and `holders` lists the ids of machines
+    that have the blob. If `prefetch` is true, the blob is fetched before the task starts.
+    """
     noted = BlobRead(name)
     noted.read, noted.prefetch = (name, size, whole, holders), prefetch
     note_ref(noted)
 
 
 class Pickled:
-    """One value, frozen: pickle parts, out-of-band buffers, names of the blobs it refers to.
+    """A pickled value that needs more than a single bytes object to describe it.
 
-    The parts and buffers of a large one may still be the caller's own memory until it is written or
-    `freeze`d.
+    `parts` are the consecutive pieces of the pickle, and `buffers` are its out-of-band buffers.
+    `refs` names the blobs that the value needs, and `classes` holds the keys of its classes in the
+    `ClassTable`. `length` is the size of the pickle, and `size` also counts the buffers.
+
+    The parts and buffers of a large value may share memory with the original object. Write them out
+    or call `freeze` before the object can change.
     """
 
     __slots__ = ("buffers", "classes", "length", "parts", "refs", "size")
@@ -104,7 +123,7 @@ class Pickled:
         self.size = self.length + sum(view.nbytes for view in buffers)
 
     def freeze(self) -> None:
-        """Copy what may still be the caller's memory."""
+        """Copy the parts and buffers that may share memory with the original object."""
         self.parts = [part if type(part) is bytes else bytes(part) for part in self.parts]
         self.buffers = [
             memoryview((bytes if view.readonly else bytearray)(view)) for view in self.buffers
@@ -120,28 +139,35 @@ def is_large(value: Any) -> bool:
 
 
 class _PlainPickler(pickle.Pickler):
-    """Python's own, but it refuses exceptions and sentinels, of which it would lose something."""
+    """The standard pickler, except that it rejects exceptions and `object()` sentinels.
 
-    instances = False
-    """Whether there was more than plain data."""
+    It would lose an exception's traceback and a sentinel's identity, so `CloudPickler` handles
+    those.
+    """
+
+    saw_instances = False
+    """True if the value held anything other than built-in data."""
 
     def reducer_override(self, obj: Any) -> Any:
-        """Part of pickle's protocol."""
-        self.instances = True
+        self.saw_instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
-            raise pickle.PicklingError("cloud_pickler can do this")
+            raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
         return reduce_path(obj) or reduce_constant(obj) or NotImplemented
 
 
 def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:
-    """Pickle one value: to plain bytes where they say it all. `large`: it holds long strings, don't
-    copy them.
+    """Pickle one value, and add the script's classes that it uses to `table`.
 
-    Raises what pickling raised: TypeError, PicklingError or whatever the object's own methods did.
+    The result is plain bytes in the common case of a small value without buffers, blobs or such
+    classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that holds long strings, to
+    avoid copying them.
+
+    Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
+    object's own methods raise.
     """
     buffers: list[memoryview] = []
 
-    def keep_in(buffer: pickle.PickleBuffer) -> bool:
+    def keep_in_band(buffer: pickle.PickleBuffer) -> bool:
         view = buffer.raw()
         if view.nbytes < OUT_OF_BAND_BYTES:
             return True
@@ -151,31 +177,35 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
     refs = _state.refs
     if refs:
         refs.clear()
-    if table.wanted:
-        item = _pickle_by_value(value, table, keep_in, buffers)
+    if table.prefers_cloudpickle:
+        item = _pickle_by_value(value, table, keep_in_band, buffers)
         if item.classes:
             return item
-        # what the plain pickler can do, it does: the bytes don't depend on the value before
-        table.wanted = False
+        # This value uses no class from the table, so the plain pickler may be able to handle it. We
+        # must try that, or the bytes would depend on the previous value.
+        table.prefers_cloudpickle = False
         buffers.clear()
         refs.clear()
     try:
         if large:
             parts: list[Buffer] = []
             sink: Any = types.SimpleNamespace(write=parts.append)
-            _PlainPickler(sink, 5, buffer_callback=keep_in).dump(value)
+            _PlainPickler(sink, 5, buffer_callback=keep_in_band).dump(value)
             if not any(_MAIN in part or needs_rewriting(part) for part in parts):
                 return Pickled(parts, buffers, tuple(refs))
         else:
-            data = b"" if table.instances else pickle.dumps(value, 5, buffer_callback=keep_in)
-            if table.instances or _ANY_GLOBAL in data:
-                table.instances = True
+            data = (
+                b"" if table.saw_instances else pickle.dumps(value, 5, buffer_callback=keep_in_band)
+            )
+            if table.saw_instances or _ANY_GLOBAL in data:
+                table.saw_instances = True
                 buffers.clear()
                 refs.clear()
                 out = io.BytesIO()
-                pickler = _PlainPickler(out, 5, buffer_callback=keep_in)
+                pickler = _PlainPickler(out, 5, buffer_callback=keep_in_band)
                 pickler.dump(value)
-                table.instances = pickler.instances  # the number 147, too, has the opcode's byte
+                # The opcode's byte also occurs in plain data, for example as the number 147.
+                table.saw_instances = pickler.saw_instances
                 data = out.getvalue()
             if _MAIN not in data:
                 data = relocatable(data)
@@ -184,29 +214,32 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
         pass
     buffers.clear()
     refs.clear()
-    item = _pickle_by_value(value, table, keep_in, buffers)
-    table.wanted = bool(item.classes)
+    item = _pickle_by_value(value, table, keep_in_band, buffers)
+    table.prefers_cloudpickle = bool(item.classes)
     return item
 
 
 def _pickle_by_value(
     value: Any,
     table: ClassTable,
-    keep_in: Callable[[pickle.PickleBuffer], bool],
+    keep_in_band: Callable[[pickle.PickleBuffer], bool],
     buffers: list[memoryview],
 ) -> Pickled:
+    """Pickle a value with `CloudPickler`, which can include the code of functions and classes."""
     out = io.BytesIO()
-    pickler = CloudPickler(out, keep_in, table)
+    pickler = CloudPickler(out, keep_in_band, table)
     try:
         pickler.dump(value)
     except Exception:
         if not pickler.exceptions or limit.part_bytes is not None:
             raise
-        limit.part_bytes = sys.maxsize  # an exception holds what can't be sent
+        # The cause may be an attribute of an exception. Try again with a limit, which replaces such
+        # attributes with placeholders.
+        limit.part_bytes = sys.maxsize
         try:
             buffers.clear()
             _state.refs.clear()
-            return _pickle_by_value(value, table, keep_in, buffers)
+            return _pickle_by_value(value, table, keep_in_band, buffers)
         finally:
             limit.part_bytes = None
     return Pickled([relocatable(out.getvalue())], buffers, tuple(_state.refs), tuple(pickler.used))
@@ -215,14 +248,18 @@ def _pickle_by_value(
 def pickle_call(
     args: tuple[Any, ...], kwargs: dict[str, Any] | None, table: ClassTable
 ) -> bytes | Pickled:
-    """Pickle the arguments of one submitted call: an item of kind CALL."""
+    """Pickle the arguments of one submitted call as the pair `(args, kwargs or None)`.
+
+    This is the format of an item in a segment of kind CALL.
+    """
     large, scalars = False, not kwargs
     for value in args:
         if type(value) not in SCALARS:
             scalars = False
         if type(value) in _LARGE_TYPES and len(value) >= OUT_OF_BAND_BYTES:
             large = True
-    if scalars and not large:  # as `SegmentWriter.add_batch` does it
+    # Small scalars need none of the checks in `pickle_value`.
+    if scalars and not large:
         return relocatable(pickle.dumps((args, None), 5))
     if kwargs and not large:
         large = any(map(is_large, kwargs.values()))

@@ -50,7 +50,7 @@ def start_child(channel: Channel) -> wire.Setup:
     sys.argv[:] = [os.path.relpath(setup.script) if setup.code else setup.script, *setup.argv]
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:
-        exceptions.name_files_as_at_home(setup.code)
+        exceptions.show_relative_paths(setup.code)
     process.PROCESS.begin(setup.inherited)
     unsent_hooks.guard(setup)
     private = None if setup.walls is None else Private(setup, setup.walls)

@@ -308,7 +308,7 @@ def test_refs_of_a_segment_are_named() -> None:
 def test_number_that_looks_like_a_class_leaves_later_values_plain() -> None:
     table = ClassTable()
     pickle_value((147,), table)
-    assert not table.instances
+    assert not table.saw_instances
     pickle_value((Pickled,), table)
     pickle_value((ValueError("x"),), table)
-    assert table.instances
+    assert table.saw_instances
