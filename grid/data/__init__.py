@@ -14,5 +14,5 @@ integrations that it uses.
 
 Many functions and classes here are tasks, or their arguments or results. Stored pickles refer to
 them by module, name and attribute names, so renaming or moving them breaks the jobs of an older
-release. `tests/upgrade/recorded/pickle_names.json` lists such names.
+release. `tests/upgrade/recorded/pickle_names.json` lists most of them.
 """

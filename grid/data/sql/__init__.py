@@ -1,14 +1,28 @@
-"""SQL over files: DataFusion plans and computes; the grid schedules, moves data and survives.
+"""Distributed SQL queries (`grid.sql`).
 
-Start with `query.py`. It has `tables.py` turn each table into Parquet files, and a task plan the
-query (`planner.py`) and cut the plan into stages (`stages.py`), whose tasks (`tasks.py`) hand each
-other Arrow files (`shuffle.py`). Only tasks import DataFusion. The command line imports this file
-and `text.py`, which need no package.
+The query engine DataFusion plans and computes. The grid schedules the work, moves the data and
+recovers from failures. `query.py` drives a query through these steps, so read it first:
+
+1. Every table is turned into Parquet files. `sources/` handles databases, lake tables and views,
+   and `tables.py` handles files and data frames. `convert.py` and `readers.py` convert CSV, JSON
+   and Arrow files. `table.py` defines the resulting `Table`.
+2. A task plans the query (`planner.py`). It decodes DataFusion's plan (`plan.py`, `protobuf.py`),
+   cuts it into stages wherever rows must move between tasks (`stages.py`), and adds filters that
+   reduce this traffic (`runtime_filters.py`).
+3. Tasks run the stages (`tasks.py`) and pass rows on as Arrow files (`shuffle.py`).
+4. The user gets a `Result` (`result.py`), which can be written in several formats (`formats.py`).
+
+`engine/` sets DataFusion up inside a task, `text.py` examines the query's text, `errors.py` rewords
+DataFusion's errors, `progress.py` shows a progress bar, and `command.py` is the script behind the
+command `grid sql`.
+
+Only tasks import DataFusion. The command line imports several of these modules without having
+DataFusion or pyarrow, so those packages are imported inside functions.
 """
 
 DATAFUSION = 55
-"""The major version whose plans `plan.py` can read."""
+"""The major version of DataFusion whose serialized plans `plan.py` understands."""
 REQUIREMENTS = (f"datafusion=={DATAFUSION}.*", "pyarrow>=22")
-"""What a job that uses SQL gets without declaring it."""
+"""The packages that are installed automatically for a job that uses SQL."""
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
-"""Set in a script's environment, it fixes how many tasks a stage has."""
+"""The environment variable with which a user fixes the number of tasks in each stage."""

@@ -1,4 +1,7 @@
-"""What the script of `grid sql` does: run one query, and leave its result in a file."""
+"""The body of the script that the command `grid sql` runs as a job.
+
+It runs one query and writes the result to a file, which the command then prints or delivers.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,17 @@ from grid.api.errors import GridError
 from grid.data.sql import query
 
 TERMINAL_ROWS = 100
-"""More scroll away unread; `--format table` shows all."""
+"""The number of rows shown on a terminal, where more would scroll by. `--format table` shows
+all.
+"""
 
 
 def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
-    """Return the exit status. form: a format, "preview" or "explain"."""
+    """Run the query `text`, write its result to `path`, and return the exit status.
+
+    `tables` maps table names to their paths or URLs. `form` is the name of an output format, or
+    "preview" for the first rows, or "explain" for the query's plan.
+    """
     sources = {name: places[0] if len(places) == 1 else places for name, places in tables.items()}
     try:
         if form == "explain":
@@ -24,13 +33,14 @@ def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         else:
             query.sql(text, **sources).write(path, form)
-    # the last: a type that the format can't hold
+    # pyarrow raises NotImplementedError for a column type that the output format can't hold.
     except (GridError, OSError, NotImplementedError) as error:
+        # The message may quote the table's data, so escape control characters for the terminal.
         text = "".join(
             char if char.isprintable() or char in "\n\t" else repr(char)[1:-1]
             for char in str(error)
         )
-        print(f"error: {text}", file=sys.stderr)  # it may quote a cell
+        print(f"error: {text}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130

@@ -1,9 +1,15 @@
-"""Tasks turn CSV, JSON and Arrow files into Parquet before a query is planned.
+"""Converts CSV, JSON and Arrow files to Parquet, in parallel tasks, before a query is planned.
 
-So types follow from all rows, not from a sample; files are matched by their columns' names; and the
-planner knows sizes. Each task infers the types of its share, and those that chose narrower ones
-than the table needs run again. Large files are cut at line ends, unless one of these may be within
-quotes.
+Converting first has three advantages: column types are inferred from all rows rather than a sample,
+the columns of different files are matched by name, and the planner knows the table's size.
+
+The files are divided into shares of about `TASK_BYTES`, and each task converts one share with the
+types that it infers. The script then combines these types into one schema, and tasks whose schema
+differs run again. For example, if one share has only integers in a column and another has floats,
+the first share is converted again with floats.
+
+A large text file is cut at line ends. If a cut may have fallen inside a quoted value, the
+conversion starts again with whole files.
 """
 
 from __future__ import annotations
@@ -20,15 +26,21 @@ from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.table import Table, check_spelling
 
 TASK_BYTES = 32 << 20
-"""About half a second of parsing. It doesn't depend on the grid, so a replay cuts the same way."""
+"""The amount of input for one task, which takes about half a second to parse.
+
+It doesn't depend on the grid's size, so a script that is restarted after a failure makes the same
+tasks and can reuse their results.
+"""
 FILE_BYTES_MIN = 128 << 10
-"""Opening a file costs as much as parsing this."""
+"""The size that a smaller file counts as, because opening a file costs as much as parsing this."""
 COMPRESSION_RATIO = 4
+"""The factor by which a compressed file is assumed to expand."""
 
 
 class Converted(NamedTuple):
-    """What a task made of its share. There is no file if later rows needed wider types than the
-    first.
+    """The result of converting one share: the schema that its rows need, and the Parquet file.
+
+    `file` is None if later rows didn't fit the schema with which the task began to write.
     """
 
     schema: Any
@@ -38,12 +50,18 @@ class Converted(NamedTuple):
 def to_table(
     name: str, kind: str, files: Sequence[grid.File], partitions: dict[str, list[Any]], query: str
 ) -> Table:
-    """Return the table of these files, for this query. Raises SqlError."""
+    """Convert `files`, whose format is `kind`, and return them as the table `name`.
+
+    `partitions` has the columns that come from folder names, with a value for each file. A large
+    table may omit columns and rows that `query` doesn't need. Raises SqlError if the files can't be
+    read or don't fit together.
+    """
     whole = [
         Chunk(file, kind, {key: values[at] for key, values in partitions.items()})
         for at, file in enumerate(files)
     ]
-    # a small table keeps all columns, for errors to suggest
+    # A small table keeps all its columns, so that an error can suggest the right name for a
+    # misspelt one.
     if sum(map(_cost, whole)) > TASK_BYTES:
         columns, rows = text.columns(query), text.rows(query)
         whole = [chunk._replace(columns=columns, rows=rows) for chunk in whole]
@@ -54,6 +72,7 @@ def to_table(
 
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:
+    """Convert the chunks in tasks, then repeat the tasks whose schema differs from the table's."""
     shares, read = list(_shares(chunks)), progress.Named("read", read_files)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     schema = _widest([result.schema for result in results], chunks[0].kind)
@@ -75,12 +94,14 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 
 
 def _widest(schemas: list[Any], kind: str) -> Any:
-    if kind != "json":  # whose keys may differ from row to row
+    # JSON is exempt, because its keys may differ from row to row.
+    if kind != "json":
         check_spelling(schemas)
     return readers.widest(schemas)
 
 
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
+    """Split a large text file into chunks at line ends. Yield it whole if it can't be split."""
     file = chunk.file
     if (
         file.size <= TASK_BYTES
@@ -109,12 +130,14 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
 
 
 def _cost(chunk: Chunk) -> int:
+    """Estimate the work of parsing `chunk`, as a number of uncompressed bytes."""
     return max(
         FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if formats.codec_of(chunk.file) else 1)
     )
 
 
 def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
+    """Group consecutive chunks into one list for each task."""
     share, size = [], 0
     for chunk in chunks:
         share.append(chunk)
@@ -127,8 +150,11 @@ def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
 
 
 def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
-    """Store the chunks' rows as one Parquet file: with this schema, else with that of the first
-    rows.
+    """Store the rows of `chunks` as one Parquet file. This function runs as a task.
+
+    The file has the given `schema`, or by default the schema of the first block of rows. If a later
+    block doesn't fit, the task stops writing but reads on, and returns only the schema that all
+    rows need.
     """
     with local.scratch() as folder:
         import pyarrow as pa

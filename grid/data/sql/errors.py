@@ -1,4 +1,8 @@
-"""`grid.SqlError`, and DataFusion's messages as one sentence with the place in the query."""
+"""Defines `grid.SqlError`, and turns DataFusion's errors into short messages for users.
+
+DataFusion raises plain `Exception`s, so errors are recognised by their text. Where possible, our
+message shows the line of the query and underlines the word that caused the error.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from grid.api.errors import GridError
 from grid.data.sql.text import tokens
 
 CONTEXT_CHARS = 50
-"""Shown of a long line, on each side of the word."""
+"""The number of characters of a long line that are shown on each side of the underlined word."""
 COLUMNS_SHOWN = 12
 _PREFIXES = re.compile(
     r"(?s)^(?:.*\ncaused by\n)?"
@@ -20,13 +24,14 @@ _NAME = r'(?:"(?:[^"]|"")*"|[^\s".,]+)'
 
 
 class SqlError(GridError):
-    """A query is wrong, or its data doesn't fit it. The message points at the word if there is
-    one.
+    """A query is invalid, or its tables can't be read or don't fit the query.
+
+    If a particular word of the query caused the error, the message points at that word.
     """
 
 
 def at(message: str, text: str, start: int, end: int) -> SqlError:
-    """Return an error that shows the query's line, with characters `[start, end)` underlined."""
+    """Return an error that quotes a line of the query `text` and underlines `text[start:end]`."""
     before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]
     number = text.count("\n", 0, start) + 1
     shown = "…" * (len(before) > CONTEXT_CHARS) + before[-CONTEXT_CHARS:]
@@ -38,13 +43,17 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
 
 
 def at_word(message: str, text: str, word: str) -> SqlError:
-    """Return an error that points at the first place where the query has the word."""
+    """Return an error that underlines the first occurrence of `word` in the query `text`, if
+    any.
+    """
     token = next((token for token in tokens(text) if token.value.lower() == word.lower()), None)
     return SqlError(message) if token is None else at(message, text, token.start, token.end)
 
 
 def explained(error: BaseException, text: str) -> SqlError:
-    """Return what DataFusion said about this query, for people."""
+    """Translate an exception that DataFusion raised for the query `text` into a readable
+    SqlError.
+    """
     said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
     if found := re.match(
         r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said
@@ -106,6 +115,7 @@ def explained(error: BaseException, text: str) -> SqlError:
 
 
 def _advice(word: str, columns: list[str]) -> str:
+    """Return a sentence that suggests the column most similar to `word`, or lists the columns."""
     spelled = {column.lower(): column for column in columns}
     if close := difflib.get_close_matches(word.lower(), spelled, 1):
         return f". Did you mean {spelled[close[0]]}?"
@@ -117,12 +127,12 @@ def _advice(word: str, columns: list[str]) -> str:
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Return whether an operator or an allocation was refused the memory that it needs."""
+    """Return whether `error` means that DataFusion or Python ran out of memory."""
     return isinstance(error, MemoryError) or bool(re.search(r"Resources ?[eE]xhausted", str(error)))
 
 
 def is_in_data(error: BaseException) -> bool:
-    """Return whether a value caused the error, so that any plan would meet it."""
+    """Return whether the data caused `error`, in which case a different plan would fail too."""
     return bool(
         re.search(
             r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error",

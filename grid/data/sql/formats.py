@@ -1,6 +1,11 @@
-"""Writes rows as Parquet, CSV, JSON Lines or a table for people, without holding all of them.
+"""Recognises file formats by their suffixes, and writes a query's rows in each format.
 
-Numbers keep all their digits. In CSV a null is nothing and an empty string is "".
+The output formats are Parquet, Arrow, CSV, TSV, JSON Lines and an aligned table for people to read.
+Each writer takes a `pyarrow.RecordBatchReader` and streams it, so the rows need not fit into
+memory.
+
+Numbers are written with all their digits. In CSV, a null is an empty field and an empty string is a
+pair of quotes.
 """
 
 from __future__ import annotations
@@ -28,29 +33,33 @@ SUFFIXES = {
 }
 CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd", ".lz4": "lz4", ".xz": "xz"}
 ROW_GROUP_BYTES = 16 << 20
-"""In memory. A row group is the least that a task can read."""
+"""The in-memory size of a Parquet row group, which is the smallest unit that a task can read."""
 MEASURED_ROWS = 1000
-"""A table's columns are as wide as these first rows need."""
+"""The number of leading rows that determine the column widths of an aligned table."""
 
 
 def _name(path: str | os.PathLike[str]) -> PurePath:
-    return PurePath(getattr(path, "name", path))  # a stored file's path would fetch it
+    # Use the name if there is one, because asking a stored `grid.File` for its path downloads it.
+    return PurePath(getattr(path, "name", path))
 
 
 def codec_of(path: str | os.PathLike[str]) -> str | None:
-    """Return the compression that a file's name stands for."""
+    """Return the compression codec that the suffix of `path` indicates, or None."""
     return CODECS.get(_name(path).suffix.lower())
 
 
 def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
-    """Return the format that a file's name stands for."""
+    """Return the format that the suffix of `path` indicates, ignoring a compression suffix."""
     name = _name(path)
     return SUFFIXES.get((name.with_suffix("") if codec_of(name) else name).suffix.lower(), default)
 
 
 @contextlib.contextmanager
 def created(path: str | os.PathLike[str]) -> Iterator[Any]:
-    """Yield a new binary file, here or in `grid://`, that compresses if its name says so."""
+    """Open a local path or a `grid://` URL for binary writing, compressed as its suffix says.
+
+    A `grid://` file is written locally and is uploaded when the block ends without an exception.
+    """
     import lzma
 
     import pyarrow as pa
@@ -91,8 +100,9 @@ def write_arrow(reader: Any, out: IO[bytes]) -> None:
 
 
 def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
-    """Write a header and the rows. Arrow's own writer would quote every string, and refuse
-    lists.
+    """Write a header and the rows as CSV.
+
+    We don't use Arrow's own CSV writer, because it quotes every string and rejects list columns.
     """
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -117,7 +127,7 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
 
 
 def write_json(reader: Any, out: IO[bytes]) -> None:
-    """Write an object a line."""
+    """Write the rows as JSON Lines, with one object for each row."""
     import pyarrow as pa
 
     names = reader.schema.names
@@ -134,12 +144,17 @@ def write_json(reader: Any, out: IO[bytes]) -> None:
 
 
 def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total: int = 0) -> None:
-    """Write aligned columns; of `total` rows only the first `rows_max`, if that is given."""
+    """Write the rows in aligned columns, followed by a line that counts them.
+
+    If `rows_max` is given, stop after that many rows, and mention the `total` if rows were left
+    out.
+    """
     rows = itertools.islice(_shown_rows(reader), rows_max)
     head = [tuple(map(_shown, reader.schema.names)), *itertools.islice(rows, MEASURED_ROWS)]
     widths = [max(map(_width, column)) for column in zip(*head, strict=True)]
     numbers = [_is_number(kind) for kind in reader.schema.types]
     head.insert(1, tuple("─" * width for width in widths))
+    # The header and the rule below it don't count as rows.
     count = -2
     for row in itertools.chain(head, rows):
         gaps = (" " * (width - _width(cell)) for cell, width in zip(row, widths, strict=True))
@@ -176,7 +191,7 @@ def _is_number(kind: Any) -> bool:
 
 
 def _texts(column: Any) -> Any:
-    """Return a column as strings; nulls stay."""
+    """Convert an Arrow column to strings. Nulls remain null."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -203,12 +218,14 @@ def _texts(column: Any) -> Any:
             )
         )
     texts = column.cast(pa.string())
-    if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():  # 0E-10
+    # Arrow writes some decimals with an exponent, as in 0E-10.
+    if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():
         return each("{:f}".format)
-    # from ten billion on
+    # Arrow uses an exponent from ten billion upwards, whereas Python keeps the digits for longer.
     if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():
         return each(repr)
-    if pa.types.is_floating(kind):  # so that it is read back as one
+    # Append ".0" to whole numbers, so that they are read back as floats.
+    if pa.types.is_floating(kind):
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
     if pa.types.is_timestamp(kind) or pa.types.is_time(kind):
         return pc.replace_substring_regex(texts, r"\.0+($|[Z+-])", r"\1")
@@ -223,11 +240,14 @@ def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
 
 
 def _shown(text: str | None) -> str:
-    """Data must not move a terminal's cursor."""
+    """Return a cell's text with control characters escaped, so that data can't control a
+    terminal.
+    """
     return "NULL" if text is None else text if text.isprintable() else repr(text)[1:-1]
 
 
 def _width(text: str) -> int:
+    """Return the number of terminal columns that `text` occupies."""
     if text.isascii():
         return len(text)
     return sum(

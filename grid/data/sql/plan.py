@@ -1,8 +1,14 @@
-"""A physical plan as a tree that can be cut, and its way from and to DataFusion's protobuf. No I/O.
+"""Represents a DataFusion physical plan as a tree of `Node`s that we can cut up and rearrange.
 
-The numbers are those of `datafusion.proto`. An operator that isn't listed here makes the query run
-in one task. List one only if it computes partition i from partition i of its inputs, or say
-otherwise in `Node.collects` and `Node.is_separable`.
+A physical plan is a tree of operators such as scans, filters and joins. Each operator produces its
+rows in one or more partitions, which DataFusion would compute in threads. We compute them in
+separate tasks instead. To do so, the planner decodes the plan from DataFusion's protobuf format,
+and each task encodes its part of the plan again. This module does no I/O.
+
+The field numbers come from `datafusion.proto`. If a plan has an operator that `Kind` doesn't list,
+the whole query runs in one task. The code assumes that a listed operator computes its partition i
+only from partition i of its inputs. If you add an operator for which that is false, describe it in
+`Node.collects` and `Node.is_separable`.
 """
 
 from __future__ import annotations
@@ -17,11 +23,11 @@ from grid.data.sql.protobuf import every, field, fields, get, without
 
 
 class Unsplittable(Exception):
-    """The query has to run in one task. The message says why."""
+    """The query can't be divided into stages and must run in one task. The message says why."""
 
 
 class Kind(enum.IntEnum):
-    """An operator, by its field in `PhysicalPlanNode`."""
+    """The type of an operator. Each value is the operator's field number in `PhysicalPlanNode`."""
 
     PARQUET_SCAN = 1
     EMPTY = 3
@@ -56,7 +62,7 @@ _INPUTS: dict[Kind, tuple[int, ...]] = {
     **dict.fromkeys(JOINS, (1, 2)),
     Kind.AGGREGATE: (4,),
 }
-"""The fields that hold an operator's inputs."""
+"""The numbers of the fields that hold the inputs of each kind of operator."""
 
 INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MARK, RIGHT_MARK = (
     range(10)
@@ -93,50 +99,60 @@ FILE_PATH, FILE_SIZE, FILE_TIME, FILE_RANGE = 1, 2, 3, 5
 
 
 class Split(NamedTuple):
-    """A file that a scan reads, or a range of it."""
+    """A file, or a byte range of a file, that a scan reads."""
 
     source: Any
-    """In a stage, the file's number in the query; in a task, the file or its bytes."""
+    """The identity of the file, whose type changes on the way to the task.
+
+    The planner stores the file's index among the query's files. The script replaces that with a
+    `grid.File` or the file's bytes, and the task replaces those with a local path.
+    """
     size: int
-    """Of the whole file, in bytes."""
+    """The size of the whole file in bytes."""
     settings: bytes = b""
+    """The other fields of DataFusion's message for this file, including the byte range."""
 
     @property
     def span(self) -> tuple[int, int]:
-        """The bytes in which the row groups begin that are to be read."""
+        """The byte range to read. A Parquet row group is read if it starts within this range."""
         span = get(self.settings, FILE_RANGE, None)
         return (0, self.size) if span is None else (get(span, 1), get(span, 2))
 
 
 @dataclass(frozen=True)
 class Node:
-    """An operator with its inputs."""
+    """An operator of a physical plan, together with the operators that produce its input."""
 
     kind: Kind
     settings: bytes = b""
-    """Its message, without inputs and files."""
+    """The operator's protobuf message, without its inputs and files."""
     inputs: tuple[Node, ...] = ()
     partitions: int = 1
+    """The number of partitions in the operator's output."""
     text: str = ""
-    """How DataFusion showed it; "" if it was added here."""
+    """DataFusion's one-line description of the operator. It is empty for operators that we
+    added.
+    """
     groups: tuple[tuple[Split, ...], ...] = ()
-    """Of a scan: the files of each partition."""
+    """The files that each partition reads, if this is a scan."""
     stage: int | None = None
-    """Of a scan: the stage whose output it reads."""
+    """The number of the stage whose output this scan reads, or None if it reads no stage's
+    output.
+    """
     first: int = 0
-    """The number that its first partition has in the whole plan."""
+    """The index that this node's first partition had before `restricted` selected a range."""
     is_runtime_filter: bool = False
-    """Of a semi join: the query has the same rows without it."""
+    """True for a semi join that only removes rows early, and can be left out without harm."""
 
     @property
     def input_bytes(self) -> int:
-        """The size of the files, or their ranges, that it and all below it read."""
+        """The total size of the files and byte ranges that this subtree reads."""
         spans = (split.span for node in self.walk() for group in node.groups for split in group)
         return sum(end - start for start, end in spans)
 
     @property
     def kinds(self) -> set[Kind]:
-        """Of this operator and all below it, except runtime filters."""
+        """The kinds of all operators in this subtree, ignoring runtime filters."""
         return (
             self.inputs[1].kinds
             if self.is_runtime_filter
@@ -145,12 +161,12 @@ class Node:
 
     @property
     def join_type(self) -> int:
-        """INNER, LEFT and so on."""
+        """The type of this join, such as `INNER` or `LEFT`."""
         return int(get(self.settings, LOOP_JOIN_TYPE if self.kind == Kind.LOOP_JOIN else JOIN_TYPE))
 
     @property
     def collects(self) -> bool:
-        """Whether each partition reads all of the first input."""
+        """True if each output partition needs all partitions of the operator's first input."""
         if self.kind == Kind.HASH_JOIN:
             return bool(get(self.settings, JOIN_IS_PARTITIONED) != 1)
         return self.kind in (
@@ -163,25 +179,29 @@ class Node:
 
     @property
     def is_separable(self) -> bool:
-        """Whether this operator's partitions may run in different processes."""
+        """True if this operator's partitions can be computed in different processes."""
         if self.partitions == 1 or self.kind in (*SCANS, Kind.UNION):
             return True
-        # NOT IN: one null anywhere decides
+        # A null-aware join implements NOT IN, where a null in any partition affects all rows.
         if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):
             return False
-        # rows of the collected side would be emitted once by each task
+        # Every task has the whole left side. Join types that emit left rows on their own, such as
+        # unmatched rows, would emit them once in each task.
         if self.kind in JOINS and self.collects:
             return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
         return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}
 
     def walk(self) -> Iterator[Node]:
-        """Yield this operator and all below it."""
+        """Yield this operator and then all operators below it."""
         yield self
         for node in self.inputs:
             yield from node.walk()
 
     def with_files(self, groups: Callable[[Node], tuple[tuple[Split, ...], ...]]) -> Node:
-        """Return the plan for tasks: each scan reads what `groups` returns for it."""
+        """Return a copy of the plan in which each scan reads the files `groups(scan)`.
+
+        Only scans keep their `text`, because tasks don't need the others' descriptions.
+        """
         inputs = tuple(node.with_files(groups) for node in self.inputs)
         return (
             replace(self, groups=groups(self))
@@ -190,7 +210,7 @@ class Node:
         )
 
     def restricted(self, lo: int, hi: int) -> Node:
-        """Return the plan that computes only partitions `[lo, hi)` of this separable one."""
+        """Return a plan that computes only partitions `[lo, hi)`. This plan must be separable."""
         if hi - lo == self.partitions:
             return self
         inputs, first = [], 0
@@ -200,6 +220,7 @@ class Node:
                 inputs.append(node)
             elif start < end:
                 inputs.append(node.restricted(start, end))
+            # A union's partitions are those of its inputs, one input after another.
             if self.kind == Kind.UNION:
                 first += node.partitions
         if self.kind == Kind.UNION and len(inputs) == 1:
@@ -214,13 +235,16 @@ class Node:
 
 
 def column(index: int, name: str) -> bytes:
-    """Return the expression for a column of an operator's input."""
+    """Encode an expression that refers to a column of an operator's input."""
     return field(COLUMN, field(COLUMN_NAME, name) + field(COLUMN_INDEX, index))
 
 
 def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:
-    """Return a scan of a stage's output below a projection that gives these names to its columns
-    "0", "1" and so on.
+    """Return a plan that reads the output of an earlier stage.
+
+    The columns in a stage's files are named "0", "1" and so on. The plan is a scan of those files,
+    with a projection on top that renames the columns to `names`. The script fills in the files
+    after that stage has run.
     """
     unknown = field(STATISTICS_COLUMNS, b"") * len(names)
     config = (
@@ -240,7 +264,11 @@ def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -
 
 
 def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
-    """Return the tree of an `ExecutionPlan`, given its bytes. Raises Unsplittable."""
+    """Convert DataFusion's `ExecutionPlan` `plan`, whose serialized form is `data`, to a tree.
+
+    `source_of` turns the path of a scanned file into its `Split.source`. Raises Unsplittable if the
+    plan has an operator that we can't distribute.
+    """
     ((number, body, _),) = fields(data)
     text = plan.display().strip()
     if number not in _INPUTS:
@@ -271,8 +299,11 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
 
 
 def _check_window(body: bytes) -> None:
-    """Raise Unsplittable for what a window function loses in its bytes, though it looks the same
-    afterwards.
+    """Raise Unsplittable if serializing this window operator would change its meaning.
+
+    Serialization drops FILTER, IGNORE NULLS and the reversal of a function's direction. The
+    operator's description stays the same, so the planner's comparison of descriptions would miss
+    the change.
     """
     for function in every(body, WINDOW_FUNCTIONS):
         name = get(function, FUNCTION_NAME).decode()
@@ -287,13 +318,14 @@ def _check_window(body: bytes) -> None:
 
 
 def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:
-    """Return the bytes of an `ExecutionPlan`."""
+    """Serialize a tree as an `ExecutionPlan`. `path_of` gives the path of each scanned file."""
     numbers = _INPUTS[node.kind] * len(node.inputs)
     body = [
         field(number, encode(below, path_of))
         for number, below in zip(numbers, node.inputs, strict=False)
     ]
-    for group in node.groups:  # a message that comes several times is merged
+    # Protobuf merges repeated occurrences of a message field, so this extends the scan's config.
+    for group in node.groups:
         files = (
             field(FILE_PATH, path_of(split)) + field(FILE_SIZE, split.size) + split.settings
             for split in group

@@ -1,10 +1,13 @@
-"""The task that plans a query.
+"""The task that plans a SQL query and divides the plan into stages.
 
-A plan depends on the clock (`now()`), the grid's size and this machine's memory. As a task's result
-it is in the job's log: a new leader gets the same bytes, makes the same calls, and finds them done.
+A stage is a part of the plan whose tasks can run independently of each other. Planning is itself a
+task, because a plan depends on the clock (`now()`), on the grid's size and on the machine's memory.
+A task's result is recorded in the job's log. A script that is restarted after a failure therefore
+gets the same plan, submits the same tasks and reuses their results.
 
-Each stage is read back from its bytes and compared with what was planned. Whatever goes wrong
-between a valid query and its stages makes it run in one task.
+DataFusion's serialization of plans can lose details. Each stage is therefore serialized, loaded
+again and compared with the original. If that check or any other step of dividing a valid query
+fails, the query runs in one task instead.
 """
 
 from __future__ import annotations
@@ -26,40 +29,54 @@ from grid.data.sql.stages import Cutter, Stage
 from grid.data.sql.table import Table, plain
 
 PARTITION_BYTES = 1 << 30
-"""Of all columns of a query's tables, in memory: a task that is lost took seconds at most."""
+"""The largest share of the tables for one partition, measured in memory and over all columns.
+
+At this size, losing a task wastes only seconds of work.
+"""
 SPLIT_BYTES_MIN = 1 << 20
-"""A smaller file is read by one task."""
+"""The size below which a file is not divided among tasks."""
 PARTITIONS_MAX = 512
-"""A shuffle has the square of this many pieces, and the script holds their names."""
+"""The largest number of partitions.
+
+A shuffle between n partitions has n² pieces, and the script holds a reference to each.
+"""
 FRUGAL_FACTOR = 4
-"""So many times more partitions has a query that ran out of memory."""
+"""The factor by which the number of partitions grows when a query is retried for lack of memory."""
 BROADCAST_BYTES_MAX = 32 << 20
-"""The smaller side of a join goes to every task if it is estimated at less."""
+"""The estimated size up to which the smaller side of a join is sent whole to every task."""
 ROW_BYTES = 32
-"""Assumed where only rows are estimated."""
+"""The assumed size of a row, for inputs of which DataFusion estimates only the number of rows."""
 _DERIVED = re.compile(
     r"file_groups=\{.*?\]\}"
     r"|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])"
     r"|nullable |non-null "
 )
-"""What an operator's text says of its input, rather than of itself."""
+"""The parts of an operator's description that depend on its input.
+
+Cutting a plan changes them, so they are ignored when descriptions are compared.
+"""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How a query runs. Without stages, it runs in one task."""
+    """The result of planning a query. If `stages` is empty, the query must run in one task."""
 
     schema: bytes
-    """Of the result, in Arrow's IPC format."""
+    """The schema of the query's result, in Arrow's IPC format."""
     stages: list[Stage]
     text: str
-    """For people, if it was asked for."""
+    """A readable description of the plan. It is empty unless `explain` was requested."""
 
 
 def plan_query(
     query: str, tables: Mapping[str, Table], partitions: int, frugal: bool, explain: bool
 ) -> Plan:
-    """Plan a query from its files' footers. partitions: 0 to choose. Raises SqlError."""
+    """Plan `query`, reading only the footers of its tables' Parquet files.
+
+    `partitions` fixes the number of partitions, or is 0 to let the planner choose. `frugal` asks
+    for a plan that needs less memory, and `explain` asks for `Plan.text`. Raises SqlError if the
+    query is invalid.
+    """
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
         paths = [local.parquet(file, folder) for table in tables.values() for file in table.files]
@@ -67,6 +84,8 @@ def plan_query(
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
+        # `whole` plans the query again, with scalar subqueries kept as such instead of turned into
+        # joins.
         whole = functools.cache(
             lambda: session.frame_of(context, query, tables, huge).execution_plan()
         )
@@ -92,10 +111,14 @@ def plan_query(
 
 
 def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
+    """Return DataFusion's settings for partitioning and broadcasting, for tables of `size`
+    bytes.
+    """
     pool, slots = resources.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
-    # DataFusion splits no file that has fewer rows than a batch
+    # DataFusion doesn't split a file that has fewer rows than a batch. To honour an explicit number
+    # of partitions for a tiny table, make the batches tiny too.
     is_forced = partitions and size < SPLIT_BYTES_MIN
     return {
         **({"execution.batch_size": 16} if is_forced else {}),
@@ -109,7 +132,10 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
 
 
 def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
-    """Name columns `sum(price)`, not `sum(sales/*.csv.price)`, and a second `id` `id_1`."""
+    """Return the serialized schema of a query's result, with tidy and unique column names.
+
+    For example, `sum(sales/*.csv.price)` becomes `sum(price)`, and a second `id` becomes `id_1`.
+    """
     import pyarrow as pa
 
     columns: dict[str, Any] = {}
@@ -129,15 +155,21 @@ def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
 
 
 def _may_need_row_check(logical: str) -> bool:
-    """Whether a subquery may be a value and have several rows. Finding out takes a second plan."""
+    """Return whether this logical plan may have a scalar subquery that can return several rows.
+
+    This is a cheap test on the plan's text. The exact test, `_scalars`, needs a second physical
+    plan.
+    """
     is_value = re.search(r"(?<!\bIN \()(?<!\bEXISTS \()<subquery>", logical)
     totals = re.findall(r"Subquery:\n *Projection: .*\n *Aggregate: groupBy=\[\[\]\]", logical)
     return bool(is_value) and len(totals) < logical.count("Subquery:\n")
 
 
 def _scalars(physical: Any) -> Iterator[Any]:
-    """Yield the scalar subqueries that may have several rows: as joins, they would multiply rows
-    instead of failing.
+    """Yield the plans of the scalar subqueries that may return several rows.
+
+    SQL requires an error in that case. A distributed plan turns these subqueries into joins, which
+    would silently multiply rows. Each therefore gets an extra stage that counts its rows.
     """
     for index, below in enumerate(physical.children()):
         if index and physical.display().startswith("ScalarSubqueryExec"):
@@ -150,6 +182,9 @@ def _scalars(physical: Any) -> Iterator[Any]:
 
 
 def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
+    """Cut the plans of the `scalars` subqueries and then the query's `physical` plan into
+    stages.
+    """
     cutter = Cutter(functools.partial(_reader, context))
     for each in (*scalars, physical):
         cutter.add(
@@ -166,8 +201,9 @@ def _load(context: Any, node: Node) -> Any:
 
 
 def _reader(context: Any, root: Node, stage: int) -> Node:
-    """Return what reads a stage's output. In its files columns are numbered, for names may come
-    twice.
+    """Return a plan that reads the output of stage number `stage`, whose plan is `root`.
+
+    The columns in a stage's files are numbered, because a plan's column names need not be unique.
     """
     import pyarrow as pa
 
@@ -175,13 +211,17 @@ def _reader(context: Any, root: Node, stage: int) -> Node:
     numbered = pa.record_batch(
         [pa.nulls(0, kind) for kind in schema.types], list(map(str, range(len(schema))))
     )
+    # To get the schema in DataFusion's protobuf form, serialize a plan of an empty table.
     values = get(context.create_dataframe([[numbered]]).execution_plan().to_bytes(), Kind.VALUES)
     return plan.stage_reader(stage, root.partitions, get(values, plan.VALUES_SCHEMA), schema.names)
 
 
 def _schema(context: Any, root: Node) -> Any:
-    """Return a plan's columns. Only batches tell them, so this runs `(nothing CROSS JOIN plan)
-    RIGHT JOIN one row`.
+    """Return the Arrow schema of the output of the plan `root`.
+
+    DataFusion reveals a physical plan's schema only through the batches that it produces. We
+    therefore run `(no rows CROSS JOIN plan) RIGHT JOIN one row`, which reads no data and returns
+    one row of nulls with the plan's columns.
     """
     no_columns = field(1, b"")
     idle = Node(Kind.COALESCE, inputs=(root.with_files(lambda scan: ((),) * scan.partitions),))
@@ -195,8 +235,9 @@ def _schema(context: Any, root: Node) -> Any:
 
 
 def _describe(context: Any, number: int, stage: Stage) -> str:
-    """Return a stage as text. Raises Unsplittable if its bytes mean something else than was
-    planned.
+    """Return a readable description of `stage`, and check that it survives serialization.
+
+    Raises Unsplittable if the stage differs from the original after it is serialized and loaded.
     """
 
     def lines(node: Node, loaded: Any, indent: str) -> Iterator[str]:
@@ -214,7 +255,8 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
             + (node.text or text)
         )
         for below, its in zip(node.inputs, loaded.children(), strict=True):
-            # to make its columns nullable
+            # When DataFusion loads a union, it may wrap an input in a projection that makes its
+            # columns nullable. Skip that projection.
             is_wrapped = node.kind == Kind.UNION and _has_more_projections(below, its)
             yield from lines(below, its.children()[0] if is_wrapped else its, indent + "  ")
 
@@ -224,6 +266,7 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
 
 
 def _has_more_projections(node: Node, loaded: Any) -> bool:
+    """Return whether `loaded` starts with more projections than the original `node`."""
     if not loaded.display().startswith("ProjectionExec"):
         return False
     return node.kind != Kind.PROJECTION or _has_more_projections(
@@ -232,6 +275,7 @@ def _has_more_projections(node: Node, loaded: Any) -> bool:
 
 
 def _tidied(text: str, tables: list[str]) -> str:
+    """Replace the file lists in a plan's description with table names, and drop scan details."""
     text = re.sub(
         r"file_groups=\{.*?/table(\d+)/.*?\]\}", lambda found: tables[int(found[1])], text
     )

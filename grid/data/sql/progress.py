@@ -1,6 +1,7 @@
-"""One line on the script's terminal that says how far a query is.
+"""Shows a query's progress as a one-line bar on the script's terminal.
 
-A submitted script has no terminal: there the command that follows the job shows its stages.
+A submitted script has no terminal. In that case the command that follows the job shows the progress
+instead, under the names of the tasks' functions. `Named` makes those names meaningful.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ _ERASE = "\r\x1b[K"
 
 
 class Named(Generic[T]):
-    """A task's function, under the name that a job's progress shows."""
+    """A wrapper that gives a task's function the name to show in the job's progress."""
 
     def __init__(self, name: str, function: Callable[..., T]) -> None:
         self.__name__ = self.__qualname__ = name
         self._function = function
 
     def __call__(self, *arguments: Any) -> T:
-        """Call the function."""
+        """Call the wrapped function."""
         return self._function(*arguments)
 
 
 def counted(results: Iterator[T], title: str, total: int) -> Iterator[T]:
-    """Yield `total` results of tasks; the line goes when they end."""
+    """Yield the `total` items of `results`, and meanwhile show a bar if stderr is a terminal."""
     if not (sys.stderr and sys.stderr.isatty()):
         yield from results
         return

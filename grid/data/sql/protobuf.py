@@ -1,5 +1,8 @@
-"""Protobuf's wire format, one level at a time and without a schema: what isn't understood is
-kept.
+"""A minimal reader and writer for Protobuf's wire format, used to edit DataFusion's query plans.
+
+The functions need no schema and decode only one level of a message. Nested messages stay as bytes,
+so fields that we don't know survive an edit unchanged. We avoid the protobuf package because its
+version could conflict with the one that a user's libraries need.
 """
 
 from __future__ import annotations
@@ -12,8 +15,10 @@ _FIXED_SIZES = {1: 8, 5: 4}
 
 
 def field(number: int, value: bytes | str | int) -> bytes:
-    """Return one encoded field. A message is its fields, joined; of a repeated scalar the last
-    counts.
+    """Encode one field.
+
+    To build a message, concatenate its fields. If a scalar field occurs more than once, the last
+    value counts, so appending a field overrides it.
     """
     if isinstance(value, int):
         return _varint(number << 3 | _VARINT) + _varint(value)
@@ -22,7 +27,7 @@ def field(number: int, value: bytes | str | int) -> bytes:
 
 
 def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
-    """Yield each field's number, its value (an int or bytes) and where it lies."""
+    """Yield each field's number, its value (an int or bytes) and its slice of `message`."""
     at = 0
     while at < len(message):
         start = at
@@ -39,17 +44,17 @@ def fields(message: bytes) -> Iterator[tuple[int, Any, slice]]:
 
 
 def every(message: bytes, *numbers: int) -> list[Any]:
-    """Return the values of the fields with these numbers."""
+    """Return the values of all fields that have one of these numbers, in order."""
     return [value for number, value, _ in fields(message) if number in numbers]
 
 
 def get(message: bytes, number: int, default: Any = 0) -> Any:
-    """Return the value of a field."""
+    """Return the last value of the field `number`, or `default` if the field is absent."""
     return [default, *every(message, number)][-1]
 
 
 def packed(message: bytes, number: int) -> list[int]:
-    """Return the values of a repeated field of integers."""
+    """Return the values of a packed repeated field of integers."""
     data, at, values = b"".join(every(message, number)), 0, []
     while at < len(data):
         value, at = _read_varint(data, at)

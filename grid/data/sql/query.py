@@ -1,8 +1,14 @@
-"""`grid.sql`: takes a query from its text to its result, in the script's process.
+"""`grid.sql`, which takes a query from its text to its result. This code runs in the user's script.
 
-Which calls are made depends on the query, its files and the results of earlier calls alone, so a
-script that runs again makes the same ones. A query that runs out of memory is planned once more,
-frugally; one whose stages fail for a reason that isn't in the data runs in one task.
+It turns the tables into Parquet files, has a task plan the query, and then runs the plan's stages.
+A stage is a part of the plan whose tasks are independent of each other.
+
+A script that is restarted after a failure can reuse only the results of identical calls. The tasks
+submitted here therefore depend only on the query, its files and the results of earlier tasks.
+
+There are two fallbacks. If a task runs out of memory, the query is planned again in "frugal" mode,
+with smaller partitions and with joins that can spill to disk. If a stage fails for a reason other
+than its data, one task runs the whole query.
 """
 
 from __future__ import annotations
@@ -39,28 +45,44 @@ from grid.data.sql.table import Table
 from grid.data.sql.text import tokens
 
 THREADS_BYTES_MAX = 1 << 30
-"""Of Parquet. More is cut into stages on one machine, too: joins then hold one partition at a
-time.
+"""The largest size of Parquet input that the threads of one task process when there is no grid.
+
+Larger queries run in stages even on one machine, so that a join holds only one partition in memory
+at a time.
 """
 
 
 def sql(text: str, /, **tables: Any) -> Result:
-    """Run a query on the grid; return its result, whose rows stay there until they are asked for.
+    """Run a SQL query on the grid, wait for it to finish, and return its `Result`.
 
-    A table is a path in quotes (`FROM 'sales/*.parquet'`) or a keyword's name. A keyword's value is
-    a path, folder or pattern, a `grid.File`, a list of these, a data frame of pandas or polars, an
-    Arrow table, or an earlier result. Files are Parquet, CSV, JSON or Arrow. A path may also be
-    that of a Delta or Iceberg table, `FILE.db/TABLE`, or `postgresql://USER@HOST/DATABASE/TABLE`.
-    Any other name is that of a view (`grid view`).
+        totals = grid.sql("SELECT shop, sum(amount) FROM sales GROUP BY shop", sales="sales.csv")
+        print(totals)
 
-    Raises SqlError if the query is wrong, a table can't be read, or the tasks' memory isn't enough,
-    and GridError if DataFusion isn't installed.
+    The rows of the result stay on the grid until you read them.
+
+    `text` is the query, in DataFusion's dialect. It can refer to a table by a path in quotes (`FROM
+    'sales/*.parquet'`), by the name of a keyword argument, or by the name of a view that was
+    defined with `grid view`.
+
+    Each keyword argument in `tables` defines one table. Its value can be:
+
+    - the path of a file or folder, a glob pattern, a `grid.File`, or a list of these. The files can
+      be Parquet, CSV, TSV, JSON or Arrow, on this machine or in `grid://`;
+    - the path of a Delta or Iceberg table;
+    - a database table, written as `FILE.db/TABLE` for SQLite or
+      `postgresql://USER@HOST/DATABASE/TABLE` for PostgreSQL;
+    - a pandas or polars data frame, an Arrow table, a dict of columns, or a list of dicts;
+    - the `Result` of an earlier query.
+
+    Raises SqlError if the query is invalid, a table can't be read, or the tasks run out of memory.
+    Raises TypeError if a table is none of the above, and GridError if the required version of
+    DataFusion is not installed.
     """
     found = _tables(text, tables)
     for frugal in (False, True):
         try:
             return _run(text, found, frugal)
-        # Rust ends a process that is refused memory
+        # Rust aborts the process when an allocation fails, so a dead worker may mean the same.
         except (MemoryError, grid.WorkerDied) as error:
             cause = error
     what = (
@@ -74,7 +96,10 @@ def sql(text: str, /, **tables: Any) -> Result:
 
 
 def explain(text: str, /, **tables: Any) -> str:
-    """Return the stages in which `sql` would run the query, for people. Raises as `sql` does."""
+    """Return a description of the stages in which `sql` would run the query.
+
+    The arguments and exceptions are those of `sql`.
+    """
     found = _tables(text, tables, read=False)
     asked = [
         f"{name} is read from its database with: {table.asked}\n"
@@ -89,7 +114,9 @@ def explain(text: str, /, **tables: Any) -> str:
 
 
 def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
-    """Return the tables that the query uses."""
+    """Check the query and return its tables. Unless `read` is true, fetch no rows from
+    databases.
+    """
     _check_installed()
     _check_supported(text)
     return gather(text, given, read)
@@ -115,7 +142,7 @@ def _check_installed() -> None:
 
 
 def _check_supported(text: str) -> None:
-    """Refuse what DataFusion accepts and answers wrongly."""
+    """Raise SqlError for syntax that DataFusion accepts but answers incorrectly."""
     for token, following in itertools.pairwise(tokens(text)):
         if token.key in ("except", "intersect") and following.key == "all":
             how = "Leave out ALL, or number equal rows with row_number() first"
@@ -126,7 +153,7 @@ def _check_supported(text: str) -> None:
             raise SqlError(
                 "SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view"
             )
-        # 1 AS _000
+        # DataFusion would read 1_000 as `1 AS _000`.
         if (
             token.kind == "number"
             and following.start == token.end
@@ -143,6 +170,7 @@ def _check_supported(text: str) -> None:
 
 
 def _partitions() -> int:
+    """Return the number of partitions that the user has fixed, or 0 to let the planner choose."""
     value = os.environ.get(PARTITIONS_VARIABLE) or "0"
     if not value.isdecimal():
         raise SqlError(f"{PARTITIONS_VARIABLE} is {value!r}, which is not a number")
@@ -169,25 +197,31 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
             try:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
+                reason = str(error).splitlines()[0]
                 print(
-                    f"grid: a stage failed, so one task runs the query: {str(error).splitlines()[0]}",
+                    f"grid: a stage failed, so one task runs the query: {reason}",
                     file=sys.stderr,
                 )
         return _run_whole(text, tables, frugal)
     except SqlError as error:
-        raise SqlError(str(error)) from None  # the task's traceback says nothing about the query
+        # Drop the task's traceback, which tells the user nothing about the query.
+        raise SqlError(str(error)) from None
 
 
 def _suits_threads(tables: Mapping[str, Table]) -> bool:
-    """Whether the grid is this machine alone and the tables are small: then threads need no files
-    to exchange rows.
+    """Return whether to run the query in the threads of one task, instead of in stages.
+
+    That is faster for small tables when the script is on no grid and uses only this machine,
+    because threads exchange rows without files.
     """
     size = sum(file.size for table in tables.values() for file in table.files)
-    current()  # starts an embedded grid if there is no other
+    # If the script is on no grid, this starts one in this process, which `is_embedded` reports.
+    current()
     return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
 
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
+    """Run the entire query in one task that uses `cores` cores."""
     results = grid.options(cpus=cores).map(
         progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
     )
@@ -198,13 +232,18 @@ def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int 
 def _run_stages(
     text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool
 ) -> list[Piece]:
-    """Start each stage when those that it reads are done; return the last one's rows."""
+    """Run the stages and return the pieces that hold the rows of the last one.
+
+    A stage starts once the stages that it reads have finished. Its output is discarded when no
+    remaining stage needs it.
+    """
     outputs: dict[int, list[list[Piece]]] = {}
     running: dict[int, Iterator[list[list[Piece]]]] = {}
     titles: dict[int, tuple[str, int]] = {}
     waiting = {number: stage.needs for number, stage in enumerate(stages)}
 
     def groups(scan: Node) -> tuple[tuple[Split, ...], ...]:
+        """Return the files for each partition of `scan`, from a table or from a finished stage."""
         if scan.stage is None:
             return tuple(
                 tuple(split._replace(source=files[split.source]) for split in group)
@@ -242,7 +281,10 @@ def _run_stages(
 
 
 def _output(stage: Stage, results: list[list[list[Piece]]]) -> list[list[Piece]]:
-    """Return the pieces of each partition of a stage, given those of each task."""
+    """Regroup the results of a stage's tasks into one list of pieces for each partition.
+
+    Raises SqlError if the stage checks a scalar subquery and has more than one row.
+    """
     if stage.shuffles:
         return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]
     partitions = list(itertools.chain(*results))

@@ -1,8 +1,13 @@
-"""Reads CSV, JSON and Arrow files block by block, each block with the narrowest types that lose
-nothing.
+"""Reads CSV, JSON and Arrow files as a sequence of Arrow tables (blocks), and infers column types.
 
-CSV has a header; its delimiter is the commonest one there. An empty field is null, and so is `NA`
-among numbers or dates. Numbers with leading zeros, phone numbers and those beyond 64 bits are text.
+The tasks in `convert.py` use this module to turn such files into Parquet. Each block gets the
+narrowest types that lose no information, and `widest` combines the types of several blocks.
+
+CSV files are read by these rules:
+
+- The first line is the header, and the delimiter is the most frequent candidate in that line.
+- An empty field is null. In a column of numbers or dates, so are `NA` and similar markers.
+- Numbers with leading zeros, phone numbers and integers beyond 64 bits remain text.
 """
 
 from __future__ import annotations
@@ -24,44 +29,49 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.table import plain
 
 BLOCK_BYTES = 2 << 20
-"""Parsed at once; no row of a CSV file may be longer."""
+"""The number of bytes that are parsed at once. No row of a CSV file may be longer."""
 TRIED_ROWS = 16
-"""A type is tried on these first: a cast that fails is slow."""
+"""The number of values on which a type is tried first, because a failing cast of a block is
+slow.
+"""
 DELIMITERS = "\t;,|"
-"""Of two that are equally common the first counts: `name;price, net`."""
+"""The candidates for a CSV delimiter. The earlier one wins a tie, so `name;price, net` uses `;`."""
 DELIMITER_LINE = re.compile(rb"(?:\xef\xbb\xbf)?sep=([\t -~])\r?\n")
-"""Exports that are meant for Excel begin with it."""
+"""A line such as `sep=;`, with which files exported for Excel declare their delimiter."""
 MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
-"""What R, Excel, Python and databases write for no value."""
+"""The markers that R, Excel, Python and databases write for a missing value."""
 NO_MEMBER = "(empty)"
-"""Parquet can't hold an object without members."""
+"""The name of a dummy field for empty JSON objects, because Parquet can't store an empty struct."""
 _NO_NUMBER = r"(?m)^[-+]?0[0-9xX]|^\+[0-9]{8,}$"
+"""Matches values that only look like numbers, such as 007, 0x1F and phone numbers."""
 _NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
 
 
 class CutInQuotes(Exception):
-    """A CSV file may have been cut within a value."""
+    """A CSV file may have been split into chunks in the middle of a quoted value."""
 
 
 class Chunk(NamedTuple):
-    """A file, or whole lines of one."""
+    """A whole file, or a run of complete lines from a file, with instructions for reading it."""
 
     file: grid.File
     kind: str
+    """The file's format: "csv", "tsv", "json" or "arrow"."""
     constants: dict[str, Any]
-    """Columns from its folders' names."""
+    """The extra columns that come from folder names such as `year=2024`, with their values."""
     first_line: bytes = b""
-    """Of the whole file, if this is a part."""
+    """The first line of the whole file if this chunk is only a part of it, and otherwise empty."""
     start: int = 0
+    """The offset of this chunk in the whole file."""
     columns: tuple[str, ...] = ()
-    """If any: others may be left out. In lower case."""
+    """The lower-case names of the columns that the query may need. Empty means all columns."""
     rows: int | None = None
-    """So many are enough."""
+    """The number of rows after which reading may stop, or None to read all rows."""
 
 
 @contextlib.contextmanager
 def opened(file: grid.File) -> Iterator[Any]:
-    """Open a file for reading, decompressed."""
+    """Open `file` for binary reading, and decompress it if its suffix says so."""
     import pyarrow as pa
 
     codec = formats.codec_of(file)
@@ -74,7 +84,7 @@ def opened(file: grid.File) -> Iterator[Any]:
 
 
 def is_record(line: bytes, kind: str) -> bool:
-    """Return whether a file's first line is complete in itself."""
+    """Return whether `line` is a complete record: a JSON object, or CSV with balanced quotes."""
     if kind != "json":
         return line.count(b'"') % 2 == 0
     try:
@@ -84,8 +94,10 @@ def is_record(line: bytes, kind: str) -> bool:
 
 
 def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
-    """Yield Arrow tables, with the types of `schema` if that isn't None. Raises SqlError,
-    CutInQuotes.
+    """Yield the rows of `chunk` as Arrow tables.
+
+    CSV and JSON are parsed with the types of `schema`, or with inferred types if it is None. Raises
+    SqlError if the file is unreadable, and CutInQuotes if the chunk has unbalanced quotes.
     """
     import pyarrow as pa
 
@@ -113,6 +125,7 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
 
 
 def _reason(error: Exception, file: grid.File) -> str:
+    """Explain why `file` could not be parsed, with advice for the common causes."""
     said = " ".join(str(error).split())
     if isinstance(error, UnicodeError) or "invalid UTF8" in said:
         with opened(file) as data:
@@ -155,7 +168,8 @@ def _json(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     import pyarrow.json
 
     head = data.readline().removeprefix(codecs.BOM_UTF8)
-    if not chunk.first_line and not is_record(head, "json"):  # an array, or objects that span lines
+    # The file is one JSON array, or its objects span several lines. Read all of it at once.
+    if not chunk.first_line and not is_record(head, "json"):
         head += data.read()
         if head.lstrip().startswith(b"["):
             head, data = b"", io.BytesIO("\n".join(map(json.dumps, json.loads(head))).encode())
@@ -199,7 +213,7 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
-    # an open quote shows in the last column
+    # Always read the last column, because that is where we detect a quote that is never closed.
     types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None
     for batch in pyarrow.csv.open_csv(
         data,
@@ -219,7 +233,7 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
                 pa.table({name: _cast(batch[name], schema.field(name).type) for name in kept}),
                 schema,
             )
-    # Arrow takes all later rows for that value
+    # After an unclosed quote, Arrow silently puts all remaining rows into that one value.
     if last and b"\n" in last and not _ends_with_quote(chunk.file):
         raise ValueError(
             f'a quote is never closed: "{last.splitlines()[0].decode(errors="replace")[:50]}'
@@ -240,7 +254,7 @@ def _ends_with_quote(file: grid.File) -> bool:
 
 
 def _trimmed(texts: Any) -> Any:
-    """Return values without spaces around them, and null for those that stand for none."""
+    """Strip whitespace from the values, and replace the markers in `MISSING` with null."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -258,18 +272,21 @@ def _cast(texts: Any, kind: Any) -> Any:
 
 
 def _inferred(texts: Any) -> Any:
+    """Cast a column of strings to the first type that fits all its values, or leave it as text."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
     if texts.null_count == len(texts):
         return pa.nulls(len(texts))
     bare = _trimmed(texts)
-    if not len(first := bare.drop_null()[:TRIED_ROWS]):  # NA alone may be North America
+    # A column that has only markers remains text, since "NA" may mean North America.
+    if not len(first := bare.drop_null()[:TRIED_ROWS]):
         return texts
     times = [
         pa.date32(),
         *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")),
     ]
+    # Each type is paired with a pattern for values that would cast, but must remain text.
     for kind, unless in {
         pa.int64(): _NO_NUMBER,
         pa.float64(): _NO_FLOAT,
@@ -287,7 +304,7 @@ def _inferred(texts: Any) -> Any:
 
 
 def _as_one_string(texts: Any) -> Any:
-    """Return all values as the lines of one: it is searched many times faster."""
+    """Join the values with newlines, because searching one long string is many times faster."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -296,7 +313,7 @@ def _as_one_string(texts: Any) -> Any:
 
 
 def conformed(block: Any, schema: Any) -> Any:
-    """Return a table with the columns of `schema`; those that it lacks are null."""
+    """Cast the table `block` to `schema`. Columns that `block` lacks are filled with nulls."""
     import pyarrow as pa
 
     filled = {
@@ -314,8 +331,9 @@ def conformed(block: Any, schema: Any) -> Any:
 
 
 def widest(schemas: Sequence[Any]) -> Any:
-    """Return the schema that holds the rows of all these; where types have nothing in common,
-    text.
+    """Return a schema that can hold the rows of all `schemas`.
+
+    Columns are matched by name. A column whose types are incompatible becomes text.
     """
     import pyarrow as pa
 

@@ -1,4 +1,8 @@
-"""What `grid.sql` returns: rows that lie on the grid, and the ways to get them."""
+"""`Result`, the value that `grid.sql` returns.
+
+A result holds references to the Arrow files that the query's last tasks wrote. The files stay on
+the grid, and are fetched only when the user reads their rows.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,12 @@ ROWS_SHOWN = 20
 
 
 class Result:
-    """The rows of a query, in its order. It may be a table of another query, or a task's
-    argument.
+    """The rows that a query returned, in the query's order.
+
+    The rows stay on the grid until you read them. `len(result)` is the number of rows, iterating
+    yields each row as a tuple, and `print(result)` shows the first 20 rows. A result can also be a
+    table in another query, an argument of a task, or the input of any library that accepts Arrow
+    streams.
     """
 
     def __init__(self, schema: bytes, pieces: list[Piece]) -> None:
@@ -27,13 +35,16 @@ class Result:
 
     @property
     def schema(self) -> Any:
-        """The columns, as a `pyarrow.Schema`."""
+        """The names and types of the columns, as a `pyarrow.Schema`."""
         import pyarrow as pa
 
         return pa.ipc.read_schema(pa.py_buffer(self._schema))
 
     def batches(self) -> Any:
-        """Return a `pyarrow.RecordBatchReader` that fetches rows as they are read."""
+        """Return a `pyarrow.RecordBatchReader` that fetches the rows as you read them.
+
+        Use this method for a result that doesn't fit into memory.
+        """
         import pyarrow as pa
 
         schema = self.schema
@@ -54,8 +65,10 @@ class Result:
         return importlib.import_module("polars").DataFrame(self.to_arrow())
 
     def files(self) -> list[grid.File]:
-        """Return the rows as Parquet files on the grid, in order; at least one. Tasks write
-        them.
+        """Write the rows as Parquet files on the grid, and return the files in order.
+
+        Tasks write the files in parallel, so the rows don't pass through the script. Even an empty
+        result has one file.
         """
         shares = [[piece] for piece in self._pieces] or [[]]
         return list(
@@ -65,10 +78,14 @@ class Result:
         )
 
     def write(self, path: str | os.PathLike[str], format: str | None = None) -> None:
-        """Write all rows to one file, a batch at a time.
+        """Write all rows to one file, without holding them all in memory.
 
-        format: "parquet", "csv", "tsv", "json" (an object a line) or "table"; by default what the
-        file's suffix says, else CSV. Raises ValueError for another format.
+        `path` is a local path or a `grid://` URL. If it ends in `.gz`, `.bz2`, `.xz`, `.zst` or
+        `.lz4`, the file is compressed.
+
+        `format` is "parquet", "arrow", "csv", "tsv", "json" (one object per line) or "table"
+        (aligned text). By default the file's suffix selects the format, and an unknown suffix means
+        CSV. Raises ValueError for any other `format`.
         """
         chosen = format or formats.of_path(path)
         if chosen not in formats.WRITERS:
@@ -77,7 +94,7 @@ class Result:
             formats.WRITERS[chosen](self.batches(), out)
 
     def preview(self, rows: int = ROWS_SHOWN) -> str:
-        """Return the first rows as a table for people."""
+        """Return the first `rows` rows as aligned text, followed by the number of rows."""
         out = io.BytesIO()
         formats.write_table(self.batches(), out, rows, len(self))
         return out.getvalue().decode().rstrip("\n")
@@ -97,7 +114,7 @@ class Result:
 
 
 def to_parquet(result: Result, number: int) -> grid.File:
-    """Store rows as a Parquet file."""
+    """Store `result` on the grid as the Parquet file with this number. This runs as a task."""
     with local.scratch() as folder:
         result.write(folder / f"part-{number:05}.parquet")
         return grid.store(folder / f"part-{number:05}.parquet", move=True)

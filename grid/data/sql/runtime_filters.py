@@ -1,12 +1,21 @@
-"""Runtime filters: the keys of a join's small side remove rows of the other side before they move.
-No I/O.
+"""Adds runtime filters to a query's stages, so that fewer rows are shuffled between machines.
 
-A filter is a semi join in an earlier stage, which waits for the small side. Rules this file keeps:
+Suppose that a query joins all sales with the shops of one city. Most sales have no match, but they
+would all be shuffled before the join drops them. A runtime filter drops them earlier. It is a semi
+join against the keys of the join's small (left) side, placed in the earlier stage that produces the
+large (right) side. That stage then has to wait for the small side.
 
-- it removes only rows that the join would drop, so any filter may be left out again;
-- it sinks only through operators that hand the key on unchanged and don't count rows, and only into
-  stages that nothing else reads;
-- no stage waits for itself.
+The planning task calls `added` to insert filters wherever they might help. Just before a stage
+runs, the real size of the small side is known, and the script calls `pruned` to remove the filters
+that would cost too much. This module does no I/O.
+
+These rules keep the query correct:
+
+- A filter removes only rows that the join would drop anyway, so removing a filter is always safe.
+- A filter moves down only through operators that pass the key on unchanged and have no row limit.
+  It enters only stages that have a single reader.
+- A filter never enters a stage that the small side depends on, since that stage would then wait for
+  itself.
 """
 
 from __future__ import annotations
@@ -21,37 +30,48 @@ from grid.data.sql.protobuf import every, field, fields, get, packed
 from grid.data.sql.stages import Stage
 
 BYTES_MIN, BYTES_MAX = 64 << 10, 2 << 20
-"""Every task fetches the whole small side. Between these sizes, it depends on the task whether that
-pays.
+"""The bounds on the size of the small side, which every task must fetch in full.
+
+A filter is worthwhile up to `BYTES_MIN`, and never above `BYTES_MAX`. In between, `INPUT_RATIO`
+decides.
 """
 INPUT_RATIO = 8
-"""A task's own input is at least so many times larger than the small side."""
+"""The factor by which a task's own input must exceed the small side for a filter to pay off."""
 PIECES_MAX = 256
-"""Each may cost every task a request."""
+"""The most files that the small side may have, because each may cost every task a request."""
 _DROPS_UNMATCHED = (plan.INNER, plan.LEFT, plan.LEFT_SEMI, plan.LEFT_ANTI, plan.RIGHT_SEMI)
-"""Joins in which a right row without a match has no effect."""
+"""The join types in which a right row without a match has no effect on the result."""
 _EXACT_TYPES = (*range(3, 11), 14, 17, 32)
-"""Integers, strings and dates in `ArrowType`. Groups and joins needn't agree on which floats are
-equal.
+"""The key types that can be filtered: integers, strings and dates, as numbered in `ArrowType`.
+
+Floats are excluded, because grouping and joining may disagree about which floats are equal.
 """
 
 
 class _Column(NamedTuple):
+    """The index and name of a column in an operator's output."""
+
     at: int
     name: str
 
 
 class _Keys(NamedTuple):
-    """The values that a join can match."""
+    """A plan for the distinct keys of a join's small side, and the join's rule for null keys."""
 
     distinct: Node
     null_equality: int
 
 
 def added(stages: list[Stage]) -> list[Stage]:
-    """Return the stages with filters, wherever a condition may leave a join few keys."""
+    """Return the stages with runtime filters added.
+
+    A join gets a filter only if a condition restricts its small side, since it may then have few
+    keys.
+    """
     placer = _Placer(stages)
-    for stage in reversed(stages):  # from the top, for one filter makes the next worthwhile
+    # Start with the last stage. A filter makes the side that it is applied to smaller, which can
+    # make a filter for an earlier join worthwhile.
+    for stage in reversed(stages):
         for node in stage.root.walk():
             if node.kind == Kind.HASH_JOIN:
                 placer.add(node)
@@ -59,8 +79,9 @@ def added(stages: list[Stage]) -> list[Stage]:
 
 
 def pruned(node: Node) -> Node:
-    """Return a plan that has its files without the filters whose small side turned out to be
-    large.
+    """Return the plan `node` without the filters whose small side turned out to be too large.
+
+    The plan's scans must already have their files, because the decision uses their sizes.
     """
     node = replace(node, inputs=tuple(map(pruned, node.inputs)))
     if not node.is_runtime_filter:
@@ -72,12 +93,14 @@ def pruned(node: Node) -> Node:
 
 
 class _Placer:
+    """Inserts filters into its own copy of the list of stages."""
+
     def __init__(self, stages: list[Stage]) -> None:
         self.stages = list(stages)
         self._readers = Counter(need for stage in stages for need in stage.needs)
 
     def add(self, join: Node) -> None:
-        """Filter by the first of a join's keys that comes from an earlier stage."""
+        """Add a filter for `join` if possible, on the first key that can be traced to a stage."""
         scan = _stage_scan(join.inputs[0])
         if scan is None or scan.stage is None or join.join_type not in _DROPS_UNMATCHED:
             return
@@ -97,7 +120,9 @@ class _Placer:
                     return
 
     def _lineage(self, number: int) -> set[int]:
-        """Return a stage and all that it waits for."""
+        """Return `number` and the numbers of all stages that this stage depends on, even
+        indirectly.
+        """
         found: set[int] = set()
         new = {number}
         while new:
@@ -106,12 +131,14 @@ class _Placer:
         return found
 
     def _sink(self, node: Node, column: _Column, keys: _Keys, barred: set[int]) -> bool:
-        """Put a filter into the earliest stage that `node` has the column from; return whether
-        there is one.
+        """Trace `column` of `node` back to the earliest stage that allows a filter, and add it
+        there.
+
+        The stages in `barred` are excluded. Return whether a suitable stage was found.
         """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
-            # its name is a number only in the files
+            # Keep the real name at a stage's scan, where the column is named by its number.
             column = origin[1] if node.stage is None else column
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False
@@ -121,13 +148,14 @@ class _Placer:
             and not stage.body.text
             and not stage.body.is_runtime_filter
         )
-        # `Cutter` adds semi joins, too
+        # The stage needs no filter if it already ends with a semi join that `stages.Cutter` added.
         if not is_filtered and not self._sink(stage.root, column, keys, barred):
             self.stages[node.stage] = replace(stage, root=_filtered(stage.root, column, keys))
         return True
 
 
 def _column(expression: bytes) -> _Column | None:
+    """Decode `expression` if it is a plain column reference, and otherwise return None."""
     found = get(expression, plan.COLUMN, None)
     return (
         None
@@ -137,8 +165,9 @@ def _column(expression: bytes) -> _Column | None:
 
 
 def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
-    """Return the input that a column comes from, and what it is there; None if a filter can't move
-    below `node`.
+    """Return the index of the input that `column` comes from, and the column within that input.
+
+    Return None if a filter on the column can't or shouldn't move below `node`.
     """
     if "fetch=" in node.text or "lim=" in node.text:
         return None
@@ -155,7 +184,8 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
         return None
     if kept := packed(node.settings, plan.KEPT_COLUMNS):
         column = column._replace(at=kept[column.at])
-    if node.kind == Kind.FILTER:  # a condition on a file costs less than a join
+    # Stay above a condition on a file scan, because the condition is cheaper than our semi join.
+    if node.kind == Kind.FILTER:
         return None if node.inputs[0].kind == Kind.PARQUET_SCAN else (0, column)
     if node.join_type in (plan.LEFT_SEMI, plan.RIGHT_SEMI):
         return int(node.join_type == plan.RIGHT_SEMI), column
@@ -166,14 +196,18 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
 
 
 def _has_plain_groups(aggregate: Node) -> bool:
-    """ROLLUP and its kin count a row in groups that lack its key."""
+    """Return whether `aggregate` is a plain GROUP BY.
+
+    ROLLUP, CUBE and GROUPING SETS also count a row in groups without its key, so a filter below
+    them would change those groups.
+    """
     return packed(aggregate.settings, plan.AGGREGATE_SETS) == [0] * len(
         every(aggregate.settings, plan.AGGREGATE_KEYS)
     )
 
 
 def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
-    """Return a stage's plan with the filter as far down as it goes."""
+    """Return the stage's plan `node` with the filter inserted as far down as possible."""
     if _stage_scan(node) is None and (origin := _origin(node, column)):
         inputs = (
             _filtered(below, origin[1], keys) if at == origin[0] else below
@@ -191,7 +225,7 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
 
 
 def _stage_scan(node: Node) -> Node | None:
-    """Return the scan of a stage's output, if `node` has just its columns."""
+    """Return the scan below `node` if `node` only reads a stage's output, and otherwise None."""
     node = node.inputs[0] if node.kind == Kind.COALESCE else node
     return node.inputs[0] if node.inputs and node.inputs[0].stage is not None else None
 
@@ -201,6 +235,7 @@ def _schema(scan: Node) -> bytes:
 
 
 def _types(scan: Node) -> list[int]:
+    """Return the `ArrowType` number of each column of `scan`."""
     return [
         next(fields(get(each, plan.FIELD_TYPE)))[0]
         for each in every(_schema(scan), plan.SCHEMA_FIELDS)
@@ -208,7 +243,10 @@ def _types(scan: Node) -> list[int]:
 
 
 def _distinct(scan: Node, at: int) -> Node:
-    """Return each value of a column once: a semi join visits every match."""
+    """Return a plan for the distinct values in column `at` of `scan`.
+
+    Duplicates would slow the filter down, because a semi join visits every match.
+    """
     settings = field(plan.AGGREGATE_KEYS, plan.column(at, str(at)))
     settings += field(plan.AGGREGATE_NAMES, "key")
     settings += field(plan.AGGREGATE_MODE, plan.SINGLE) + field(plan.AGGREGATE_SETS, b"\0")

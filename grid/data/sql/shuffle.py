@@ -1,7 +1,12 @@
-"""What a task leaves of each partition: pieces in Arrow's IPC file format, with numbered columns.
+"""Writes and reads the files through which one stage of a SQL query passes rows to the next.
 
-A large piece is a stored file. The others are parts of one file, so that a shuffle between n tasks
-doesn't make n² blobs; if that file is tiny, they travel in the task's result.
+A task writes each of its output partitions as one or more pieces. A piece is a file in Arrow's IPC
+format, with columns named "0", "1" and so on.
+
+A shuffle between n tasks has n² pieces, and storing each separately would be slow. Only a large
+piece is therefore stored on the grid as a file of its own. A task's small pieces are concatenated
+into one stored file, the pack. If the pack would be tiny, the pieces are returned as bytes in the
+task's result instead.
 """
 
 from __future__ import annotations
@@ -14,14 +19,15 @@ from typing import Any, NamedTuple
 import grid
 
 INLINE_BYTES_MAX = 64 << 10
+"""The total size up to which a task's small pieces are returned in its result."""
 PACKED_BYTES_MAX = 1 << 20
-"""A larger piece is read where it lies, instead of being copied into a pack and out again."""
+"""The largest piece that goes into the pack. Larger ones would cost too much to copy in and out."""
 PIECE_BYTES = 256 << 20
-"""A piece ends after this much, so that several tasks can go on with one partition of a result."""
+"""The size at which a new piece starts, so that several tasks can share one large partition."""
 
 
 class Piece(NamedTuple):
-    """Consecutive rows of one partition."""
+    """A run of consecutive rows of one partition, with its size in bytes and its number of rows."""
 
     data: grid.File | bytes
     size: int
@@ -29,7 +35,10 @@ class Piece(NamedTuple):
 
 
 def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]]:
-    """Store each partition's record batches; return its pieces."""
+    """Store the record batches of each partition, and return the pieces of each partition.
+
+    The files are first written to the scratch folder `folder`.
+    """
     written = [
         list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
     ]
@@ -52,6 +61,9 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
 
 
 def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]]:
+    """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and row
+    count.
+    """
     import pyarrow as pa
 
     filled = (batch for batch in batches if batch.num_rows)

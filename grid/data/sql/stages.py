@@ -1,11 +1,20 @@
-"""Cuts a plan into stages where rows have to move between tasks. No I/O.
+"""Cuts a query's physical plan into stages. The planning task calls this module, which does no I/O.
 
-Rules this file keeps:
+DataFusion's operators exchange rows through memory, but tasks on different machines can't. The plan
+is therefore cut wherever rows move between partitions. The part below a cut becomes a stage, whose
+tasks write their rows to files. The part above the cut gets a scan of those files instead.
 
-- a stage ends at each hash repartition, and below each operator that gathers partitions;
-- what several tasks read is computed once, in a stage of its own: `random()` or a LIMIT without an
-  order could give each of them other rows;
-- a stage whose partitions share state runs in one task.
+For example, a `GROUP BY` has two stages. The first scans the table, aggregates partially and
+shuffles, which means that it distributes rows by the hash of their key. Each task of the second
+stage finishes the groups of some hash partitions.
+
+The cuts follow these rules:
+
+- A stage ends at each hash repartition, and below each operator that gathers all partitions of an
+  input.
+- Rows that several tasks read are computed once, in a stage of their own. Otherwise `random()`, or
+  a LIMIT without an order, could give each task different rows.
+- A stage whose partitions depend on shared state runs in one task.
 """
 
 from __future__ import annotations
@@ -21,43 +30,45 @@ from grid.data.sql.plan import JOINS, Kind, Node
 from grid.data.sql.protobuf import every, field, get
 
 TASK_BYTES_MIN = 256 << 10
-"""Less input is computed faster than another task starts."""
+"""The amount of input that justifies another task. Less is computed faster than a task starts."""
 MERGED_MAX = 16
-"""Sorted partitions that one task merges: it holds a few batches of each."""
+"""The most sorted partitions that one task merges, since it keeps a few batches of each in
+memory.
+"""
 _VOLATILE = re.compile(r"\b(rand|random|uuid)\(")
 
 Reader: TypeAlias = Callable[[Node, int], Node]
-"""Given a stage's plan and number, returns a projection of a scan that reads its output."""
+"""A function that takes a stage's plan and number, and returns a plan that reads its output."""
 
 
 @dataclass(frozen=True)
 class Stage:
-    """A piece of a plan whose tasks need nothing from each other."""
+    """A part of a query's plan whose tasks can run independently of each other."""
 
     root: Node
     shuffles: bool = False
-    """The root is a hash repartition: each task writes a share of every partition."""
+    """True if the root is a hash repartition, so that each task writes rows for every partition."""
     is_scalar: bool = False
-    """It only checks that a subquery has at most one row."""
+    """True if the stage exists only to check that a scalar subquery returns at most one row."""
 
     @property
     def body(self) -> Node:
-        """The part whose partitions are dealt to tasks."""
+        """The part of the plan whose partitions are divided among the tasks."""
         return self.root.inputs[0] if self.shuffles else self.root
 
     @property
     def needs(self) -> list[int]:
-        """The stages whose output it reads."""
+        """The numbers of the stages whose output this stage reads."""
         return [node.stage for node in self.root.walk() if node.stage is not None]
 
     @property
     def tasks_max(self) -> int:
-        """How many tasks can share it."""
+        """The largest number of tasks among which this stage can be divided."""
         return self.body.partitions if all(node.is_separable for node in self.body.walk()) else 1
 
     @property
     def name(self) -> str:
-        """What it does, in a word."""
+        """A one-word summary of the stage's work, for progress displays."""
         kinds = self.root.kinds
         words = {
             **dict.fromkeys(JOINS, "join"),
@@ -71,9 +82,12 @@ class Stage:
         )
 
     def tasks(self, coalesce: bool) -> list[Node]:
-        """Return the plan of each task. coalesce: partitions with little input share a task."""
+        """Return the plan of each task. With `coalesce`, partitions with little input share a
+        task.
+        """
         body, count = self.body, self.tasks_max
-        if coalesce and not body.kinds & {*JOINS}:  # a join can make much of little
+        # A join can produce many rows from a small input, so it keeps all its tasks.
+        if coalesce and not body.kinds & {*JOINS}:
             count = min(count, 1 + body.input_bytes // TASK_BYTES_MIN)
         shares = _shares(body, count)
         return (
@@ -82,6 +96,7 @@ class Stage:
 
 
 def _shares(node: Node, count: int) -> list[Node]:
+    """Divide the partitions of `node` evenly among `count` plans."""
     return [
         node.restricted(node.partitions * at // count, node.partitions * (at + 1) // count)
         for at in range(count)
@@ -89,26 +104,29 @@ def _shares(node: Node, count: int) -> list[Node]:
 
 
 class Cutter:
-    """Collects stages, each after those that it reads."""
+    """Cuts plans and collects their `stages`. Each stage comes after the stages that it reads."""
 
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self.stages: list[Stage] = []
 
     def add(self, root: Node, is_scalar: bool = False) -> None:
-        """Add the stages of a plan; the last one gives its rows."""
+        """Append the stages of the plan `root`. The last of them produces the plan's result."""
         self.stages.append(Stage(self._cut(root), is_scalar=is_scalar))
 
     def _cut(self, node: Node) -> Node:
+        """Move the lower parts of `node` into stages, and return the plan that remains."""
         node = replace(node, inputs=tuple(map(self._cut, node.inputs)))
         if node.kind == Kind.REPARTITION:
             is_hashed = get(get(node.settings, plan.PARTITIONING), plan.HASH)
-            # a shuffle doesn't, and operators above may rely on it
+            # A shuffle doesn't preserve the order of rows, and operators above may rely on that
+            # order.
             keeps_order = "_order=true" in node.text
             return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
         node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
+        # Merge many sorted partitions in several levels, with at most MERGED_MAX for each task.
         while node.kind == Kind.MERGE and (runs := node.inputs[0]).partitions > MERGED_MAX:
             shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
             merges = tuple(replace(node, inputs=(share,)) for share in shares)
@@ -122,13 +140,16 @@ class Cutter:
         return node
 
     def _partitioned(self, join: Node) -> Node:
-        """Turn a broadcast join that emits rows of its small side into one of two shuffled sides.
+        """Replace a broadcast join with a join whose two sides are both shuffled by key.
 
-        Such a join promises neither an order nor a partitioning, so nothing above it notices.
+        A broadcast join gives every task the whole small side. It can't be divided among tasks if
+        it emits rows of that side on their own, as a LEFT join does. Such a join guarantees neither
+        an order nor a partitioning, so the replacement doesn't affect the operators above.
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)
-        if join.join_type != plan.FULL:  # rows of the large side that match nothing need not move
+        # Rows of the large side without a match have no effect, so drop them before the shuffle.
+        if join.join_type != plan.FULL:
             semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys)
             semi += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
             semi += field(plan.JOIN_NULL_EQUALITY, get(join.settings, plan.JOIN_NULL_EQUALITY))
@@ -153,16 +174,19 @@ class Cutter:
         )
 
     def _stored(self, node: Node) -> Node:
+        """Return a plan that reads the rows of `node` from a stage, adding that stage if needed."""
         below = node.inputs[0] if node.kind == Kind.COALESCE and not node.settings else node
         return node if below.inputs and below.inputs[0].stage is not None else self._end(node)
 
     def _end(self, root: Node, shuffles: bool = False) -> Node:
+        """Make `root` a stage, and return a plan that reads the stage's output."""
         stage = Stage(root, shuffles)
         if (
             shuffles
             and stage in self.stages
             and not any(_VOLATILE.search(node.text) for node in root.walk())
         ):
-            return self._reader(root, self.stages.index(stage))  # a WITH query that is used twice
+            # Reuse an identical shuffle, which occurs when a WITH query is used twice.
+            return self._reader(root, self.stages.index(stage))
         self.stages.append(stage)
         return self._reader(root, len(self.stages) - 1)

@@ -1,5 +1,7 @@
-"""A table as a query reads it: Parquet files, the values in their folders' names, one schema. No
-I/O.
+"""`Table`, the form in which every input of a SQL query reaches the planner.
+
+A table is a list of Parquet files. This module also derives extra columns from folder names such as
+`year=2024` (Hive partitioning), and merges the schemas of a table's files. It does no I/O.
 """
 
 from __future__ import annotations
@@ -15,27 +17,35 @@ from grid.api.files import File, StoredFile
 from grid.data.sql.errors import SqlError
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+"""The value that stands for null in a folder name, by Hive's convention."""
 
 
 @dataclass(frozen=True)
 class Table:
-    """Parquet files that are read as one table. A column that a file lacks is null there."""
+    """A list of Parquet files that a query reads as one table, or else the definition of a view.
+
+    If a file lacks one of the table's columns, that column is null in the file's rows.
+    """
 
     files: Sequence[File]
     schema: Any = None
-    """A `pyarrow.Schema`; None: what the files have."""
+    """The table's `pyarrow.Schema`, or None to derive it from the files."""
     partitions: dict[str, list[Any]] = field(default_factory=dict)
-    """Columns that have one value for each file."""
+    """The columns that are constant within each file, with one value for each entry of `files`."""
     view: tuple[str, dict[str, str]] | None = None
-    """In place of files: a query, and for each of its tables the name that it has among all."""
+    """The definition of a view, which has no files.
+
+    It consists of the view's query and a dict. The dict maps each table name in that query to the
+    table's key among all tables of the user's query.
+    """
     hidden: bool = False
-    """Only views use it."""
+    """True if only views use this table, so that the user's query must not see it."""
     asked: str = ""
-    """The statement that read its rows from a database."""
+    """The SQL statement that fetched the rows, if they come from a database."""
 
 
 def parts_of(file: File) -> tuple[str, ...]:
-    """Return the names of a file's folders and its own, without fetching it."""
+    """Return the components of a file's path, without downloading the file."""
     return (
         tuple((file.url or file.name).removeprefix("grid://").split("/"))
         if isinstance(file, StoredFile)
@@ -44,7 +54,9 @@ def parts_of(file: File) -> tuple[str, ...]:
 
 
 def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
-    """Return the columns that folders such as `year=2024` stand for, with a value for each file."""
+    """Return the columns that folder names such as `year=2024` define, with a value for each
+    file.
+    """
     rows = [
         dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:])
         for file in files
@@ -54,6 +66,10 @@ def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
 
 
 def _typed(texts: list[str]) -> list[Any]:
+    """Parse values from folder names as integers if all of them are, else as dates, else as
+    text.
+    """
+
     def parsed(parse: Callable[[str], Any]) -> list[Any]:
         return [
             None if text in (NULL_PARTITION, "NULL") else parse(urllib.parse.unquote(text))
@@ -67,14 +83,20 @@ def _typed(texts: list[str]) -> list[Any]:
 
 
 def _integer(text: str) -> int:
-    """`month=01` is a number; `zip=01234` and `id=1_2` are not."""
+    """Parse an integer, or raise ValueError.
+
+    The value in `month=01` is an integer, but those in `zip=01234` and `id=1_2` are not.
+    """
     if abs(int(text)) >= 1 << 63 or text not in (str(int(text)), f"{int(text):02}"):
         raise ValueError(text)
     return int(text)
 
 
 def plain(kind: Any) -> Any:
-    """Return an Arrow type without the encodings that not all files and libraries can hold."""
+    """Return the Arrow type `kind` without dictionary or view encoding.
+
+    Some file formats and libraries don't support those encodings.
+    """
     import pyarrow as pa
 
     if pa.types.is_dictionary(kind):
@@ -85,8 +107,10 @@ def plain(kind: Any) -> Any:
 
 
 def check_spelling(schemas: Sequence[Any]) -> None:
-    """Raise SqlError if one file has `id` where another has `ID`: a query would see only some of
-    the values.
+    """Raise SqlError if files spell a column's name in different cases, such as `id` and `ID`.
+
+    These would become two columns, and a query would silently see only some of the values. It is
+    allowed if one file has both columns.
     """
     spellings: dict[str, str] = {}
     for name in (name for schema in schemas for name in schema.names):
@@ -99,7 +123,10 @@ def check_spelling(schemas: Sequence[Any]) -> None:
 
 
 def merged(name: str, schemas: Sequence[Any]) -> Any:
-    """Return the schema that holds the rows of all these, matched by name. Raises SqlError."""
+    """Return a schema that can hold the rows of all `schemas`, with columns matched by name.
+
+    Raises SqlError, which mentions the table's `name`, if the columns are incompatible.
+    """
     import pyarrow as pa
 
     check_spelling(schemas)

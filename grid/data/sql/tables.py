@@ -1,4 +1,9 @@
-"""The one place where what a user gives as a table becomes Parquet files. Runs in the script."""
+"""Turns the paths, files, data frames and results that a user passes to `grid.sql` into `Table`s.
+
+A `Table` is a list of Parquet files that every machine can read, so other formats are converted
+first. This code runs in the user's script. `sources/gather.py` calls it for every table that is not
+a database table, a Delta or Iceberg table, or a view.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +25,23 @@ from grid.data.sql.table import Table, hive_partitions, merged, parts_of
 from grid.ipc import patterns
 
 FRAME_ROWS = 65536
-"""A data frame is written in slices, so that it has several row groups for tasks to share."""
+"""The number of rows in each slice of a data frame that is written to Parquet.
+
+Slicing gives a large frame several row groups, which different tasks can read.
+"""
 COPIES_KNOWN_MAX = 50_000
-"""Of a notebook's files, so that the next query needn't store them again: some megabytes."""
+"""The number of uploaded files that are remembered, so that later queries don't upload them again.
+
+This many entries take a few megabytes.
+"""
 
 
 def resolve(name: str, source: Any, query: str = "") -> Table:
-    """Return the table for one of `grid.sql`'s sources; given a query, perhaps only what that reads
-    of it.
+    """Return the `Table` for `source`, which the user passed as the table `name`.
 
-    Raises SqlError, FileNotFoundError, TypeError.
+    If `query` is given, the table may omit columns and rows that the query doesn't need. Raises
+    FileNotFoundError if a path matches nothing, TypeError for an unsupported kind of source, and
+    SqlError if the data can't be read.
     """
     if isinstance(source, Table):
         return source
@@ -52,8 +64,10 @@ def resolve(name: str, source: Any, query: str = "") -> Table:
 
 
 def shared(file: grid.File) -> grid.File:
-    """Return a file that all machines can read. A job of `grid.connect` has no inputs, so it stores
-    a copy.
+    """Return `file` in a form that every machine can read.
+
+    A submitted job's input files are already available everywhere. A program that uses
+    `grid.connect` has no such inputs, so its local files are uploaded to the grid.
     """
     setup = current().setup
     if isinstance(file, StoredFile) or not is_session(setup):
@@ -66,12 +80,14 @@ def shared(file: grid.File) -> grid.File:
 
 @functools.lru_cache(COPIES_KNOWN_MAX)
 def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
+    """Upload a file. `job` and `version` only serve as parts of the cache's key."""
     return grid.store(path)
 
 
 def _files(place: str | os.PathLike[str]) -> list[grid.File]:
-    """Return the data files of a path, folder or pattern: from the working folder, else from the
-    script's.
+    """Return the data files that a path, folder or pattern names.
+
+    A relative path is looked up in the working directory first, and then in the script's folder.
     """
     if isinstance(place, grid.File):
         return [place]
@@ -80,7 +96,8 @@ def _files(place: str | os.PathLike[str]) -> list[grid.File]:
     bases = (
         [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
     )
-    # `a[1].csv` may be a name
+    # Try the text as a literal name before trying it as a pattern, since `a[1].csv` could be
+    # either.
     for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):
         try:
             return _data_files(pattern, grid.files(pattern))
@@ -90,8 +107,11 @@ def _files(place: str | os.PathLike[str]) -> list[grid.File]:
 
 
 def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
-    """Leave out what writers put beside the data in a folder: `_SUCCESS`, `_temporary/`, a
+    """Return `files` without those that are not data, such as `_SUCCESS`, `_temporary/` or a
     README.
+
+    If that leaves nothing, return all files. Raises SqlError if the files include a Delta or
+    Iceberg table, whose data files can't simply be read together.
     """
     if (
         any(
@@ -141,6 +161,7 @@ def _of_files(name: str, files: list[grid.File], query: str) -> Table:
 
 
 def _format(file: grid.File) -> str:
+    """Return the format of `file`, judging by its suffix or else by its first bytes."""
     if kind := formats.of_path(file, ""):
         return kind
     with readers.opened(file) as data:
@@ -157,6 +178,7 @@ def _format(file: grid.File) -> str:
 
 
 def _of_frame(name: str, frame: Any) -> Table:
+    """Store a data frame, an Arrow table or a dict of columns as a table of one Parquet file."""
     import pyarrow as pa
 
     if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):

@@ -1,4 +1,8 @@
-"""The tasks that compute: some partitions of a stage, or a whole query that can't be split."""
+"""The tasks that compute a SQL query's rows with DataFusion. They run in worker processes.
+
+`StageTask` computes some partitions of one stage, which is a part of the query's plan.
+`whole_query` runs an entire query that is small or can't be divided into stages.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,11 @@ from grid.data.sql.table import Table, plain
 
 
 class StageTask:
-    """The function of a stage's tasks, under the name that progress shows."""
+    """The function that the tasks of one stage call.
+
+    The job's progress shows it as `name`. `query` is only used in error messages, and `frugal`
+    selects DataFusion's low-memory settings.
+    """
 
     def __init__(self, name: str, query: str, frugal: bool) -> None:
         self.__name__ = self.__qualname__ = name
@@ -27,7 +35,12 @@ class StageTask:
         self._frugal = frugal
 
     def __call__(self, root: Node) -> list[list[Piece]]:
-        """Return the pieces of each partition. Raises SqlError, MemoryError, Unsplittable."""
+        """Run the plan `root`, store its output, and return the pieces of each partition.
+
+        Raises SqlError if the data caused an error, and MemoryError if memory ran out. Any other
+        error of DataFusion becomes Unsplittable, which makes the script retry the query in one
+        task.
+        """
         with local.scratch() as folder:
             sorts = sum(node.partitions for node in root.walk() if node.kind == Kind.SORT)
             context = session.open_session(folder, frugal=self._frugal, sorts=sorts)
@@ -49,7 +62,8 @@ class StageTask:
                 )
             except (GridError, OSError):
                 raise
-            except Exception as error:  # DataFusion raises the bare class
+            # DataFusion raises plain `Exception`s.
+            except Exception as error:
                 if errors.is_out_of_memory(error):
                     raise MemoryError(str(error)) from None
                 if errors.is_in_data(error):
@@ -58,7 +72,7 @@ class StageTask:
 
 
 def _with_paths(root: Node, folder: Path) -> bytes:
-    """Return the plan's bytes, with its files on this machine."""
+    """Make the input files of `root` available in `folder`, and serialize it with those paths."""
     numbers = itertools.count()
 
     def placed(scan: Node, split: Split) -> Split:
@@ -78,11 +92,18 @@ def _with_paths(root: Node, folder: Path) -> bytes:
 
 
 def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
-    """Plan and run a query in this process. Raises SqlError, MemoryError."""
+    """Plan and run an entire query in this process, on `cores` cores.
+
+    `frugal` selects DataFusion's low-memory settings. Raises SqlError if the query or its data is
+    invalid, and MemoryError if memory runs out.
+    """
+    # The script reacts to this MemoryError by running the query in stages instead.
     if cores > 1 and resources.limit_bytes():
         raise MemoryError("a task's limit is meant for one core's share of the query")
     with local.scratch() as folder, session.explaining(query):
-        partitions = 2 if frugal else cores  # with one, DataFusion plans no sort-merge joins
+        # Frugal mode needs sort-merge joins, which DataFusion plans only for two or more
+        # partitions.
+        partitions = 2 if frugal else cores
         context = session.open_session(
             folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores
         )
@@ -96,8 +117,9 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         if physical.partition_count > 1 and re.search(
             "Join|Repartition", physical.display_indent()
         ):
-            streams = [frame.execute_stream()]  # its partitions may wait for each other
-        else:  # rows stay in their files' order
+            # These partitions may wait for each other, so DataFusion must run them concurrently.
+            streams = [frame.execute_stream()]
+        else:
             streams = [
                 context.execute(physical, partition)
                 for partition in range(physical.partition_count)

@@ -1,6 +1,11 @@
-"""The words of a query: which paths it reads, and how its names are spelled. No parser, and no I/O.
+"""Examines and adjusts the text of a SQL query before DataFusion parses it.
 
-Every rewrite keeps each word at its place, so that DataFusion's positions fit what the user wrote.
+The functions find the paths, tables and columns that a query may use, and `prepared` corrects the
+spelling of its names. They work on tokens and don't parse the query, because the command line also
+uses them and doesn't have DataFusion. This module does no I/O.
+
+Every rewrite here leaves each token at its original offset, so that the positions in DataFusion's
+errors match the text that the user wrote.
 """
 
 from __future__ import annotations
@@ -22,14 +27,18 @@ _TOKEN = re.compile(
     | (?P<sign> << | >> | \S )"""
 )
 READERS = frozenset({"read_parquet", "read_csv", "read_csv_auto", "read_json", "read_json_auto"})
-"""DuckDB's functions: `read_csv('a.csv')` means `'a.csv'`."""
+"""The DuckDB functions that we accept around a path: `read_csv('a.csv')` means `'a.csv'`."""
 _AFTER_FROM = frozenset(
     {"where", "group", "having", "order", "limit", "window", "qualify", "values"}
 )
 
 
 class Token(NamedTuple):
-    """Characters `[start, end)` of a query; `value` is without quotes."""
+    """The token at characters `[start, end)` of a query.
+
+    `kind` is the name of the group in `_TOKEN` that matched. The `value` of a string or a quoted
+    name doesn't include the quotes.
+    """
 
     kind: str
     value: str
@@ -38,13 +47,16 @@ class Token(NamedTuple):
 
     @property
     def key(self) -> str:
-        """A keyword in lower case, or a sign; "" for all else."""
+        """The lower-case text of an unquoted word or a punctuation sign, and "" for other
+        tokens.
+        """
         return self.value.lower() if self.kind in ("word", "sign") else ""
 
 
-@functools.lru_cache(maxsize=8)  # a query is looked at a dozen times
+# Each query is tokenized about a dozen times.
+@functools.lru_cache(maxsize=8)
 def tokens(text: str) -> list[Token]:
-    """Return the query's tokens, without comments. Don't change the list."""
+    """Return the query's tokens, without comments. The list is cached, so don't modify it."""
     found = []
     for match in _TOKEN.finditer(text):
         kind, value = match.lastgroup, match[0]
@@ -61,7 +73,7 @@ def names(text: str) -> set[str]:
 
 
 def summed(text: str) -> set[str]:
-    """Return words, in lower case, among which are all columns that are the argument of `sum`."""
+    """Return lower-case words that include every column which is the direct argument of a `sum`."""
     words = tokens(text)
     return {
         token.value.lower()
@@ -72,7 +84,9 @@ def summed(text: str) -> set[str]:
 
 
 def tables(text: str, given: Iterable[str]) -> list[str]:
-    """Return those of the given names of tables that the query may use, and its paths."""
+    """Return the `given` table names that the query may use, followed by the paths that it
+    reads.
+    """
     used = names(text)
     return list(
         dict.fromkeys(
@@ -85,21 +99,19 @@ def tables(text: str, given: Iterable[str]) -> list[str]:
 
 
 def quoted(name: str) -> str:
-    """Return a name as SQL writes it."""
+    """Return `name` as a quoted SQL identifier."""
     return '"' + name.replace('"', '""') + '"'
 
 
 def paths(text: str) -> list[str]:
-    """Return the paths, patterns and URLs that stand in place of tables."""
+    """Return the paths, patterns and URLs that the query uses as tables."""
     return list(
         dict.fromkeys(token.value for token in _in_place_of_tables(text) if _is_path(token))
     )
 
 
 def table_names(text: str) -> list[str]:
-    """Return the names that stand in place of tables and aren't the query's own (`WITH name AS (`),
-    in lower case.
-    """
+    """Return the lower-case names that the query uses as tables, except those defined by WITH."""
     words = tokens(text)
     threes = zip(words, words[1:], words[2:], strict=False)
     own = {
@@ -134,8 +146,10 @@ def _is_path(token: Token) -> bool:
 
 
 def _in_place_of_tables(text: str) -> list[Token]:
+    """Return the tokens at the positions where a table is expected, such as after FROM or JOIN."""
     found = []
-    # one for each open bracket: the FROM in `extract(year FROM '…')` follows no SELECT
+    # This stack holds the current clause for each open bracket. It lets us ignore the FROM in
+    # `extract(year FROM '…')`, which follows no SELECT.
     clauses = ["select"]
     before, is_table = "", False
     for token in tokens(_without_readers(text)):
@@ -160,10 +174,15 @@ def _in_place_of_tables(text: str) -> list[Token]:
 
 
 def prepared(text: str, known: Iterable[str]) -> str:
-    """Return the query as DataFusion is to read it. known: the names of tables and columns.
+    """Return the query in the form that is passed to DataFusion.
 
-    DataFusion either folds names to lower case, and can't find a column `Price`, or takes them as
-    they are. It does the latter here, and each name gets the spelling that it was declared with.
+    We want unquoted names to be case-insensitive. DataFusion can either fold them to lower case,
+    which makes a column `Price` unreachable, or take them literally. We use the literal mode, and
+    respell each name here to match its declaration. `known` has the names of the tables and
+    columns.
+
+    This function also removes calls such as `read_csv(...)` around paths, and evaluates sums of
+    decimal literals exactly.
     """
     text = _exact_sums(_without_readers(text))
     words, exact = tokens(text), dict.fromkeys(known)
@@ -183,8 +202,9 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
 
 def columns(text: str) -> tuple[str, ...]:
-    """Return words, in lower case, among which are all columns that the query reads; none if it may
-    read others.
+    """Return lower-case words that include every column which the query reads.
+
+    Return an empty tuple if the query may read columns that it doesn't name, as `SELECT *` does.
     """
     words = tokens(text + "\n;")
     keys = [token.key for token in words]
@@ -203,7 +223,7 @@ def columns(text: str) -> tuple[str, ...]:
 
 
 def rows(text: str) -> int | None:
-    """Return n if the query is `SELECT * FROM table LIMIT n`."""
+    """Return n if the query has the form `SELECT * FROM table LIMIT n`, and otherwise None."""
     found = re.fullmatch(
         r"(?i)\s*(?:select\s*\*\s*)?from\s+(?:'[^']*'|\w+)\s+limit\s+(\d+)[\s;]*", text
     )
@@ -211,6 +231,7 @@ def rows(text: str) -> int | None:
 
 
 def _without_readers(text: str) -> str:
+    """Replace `read_csv('path')` and similar calls with the path alone, padded with spaces."""
     words = tokens(text)
     for name, opening, path, closing in zip(words, words[1:], words[2:], words[3:], strict=False):
         if name.key in READERS and (opening.key, path.kind, closing.key) == ("(", "string", ")"):
@@ -220,7 +241,9 @@ def _without_readers(text: str) -> str:
 
 
 def _exact_sums(text: str) -> str:
-    """Add up bounds such as `<= 0.06 + 0.01`: DataFusion would do it in floating point, and miss
+    """Replace a sum or difference of two decimal literals in a comparison with its exact value.
+
+    DataFusion would compute `x <= 0.06 + 0.01` in floating point, and miss the rows where x is
     0.07.
     """
     words = tokens(text + "\n;")

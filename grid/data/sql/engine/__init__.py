@@ -1,1 +1,8 @@
-"""Sets DataFusion up inside one task."""
+"""Sets up DataFusion, the SQL engine, inside one task.
+
+- `session.py` creates a DataFusion session and registers a query's tables and views.
+- `resources.py` decides how much memory and how many threads DataFusion gets.
+- `local.py` provides a scratch folder and local copies of Parquet files.
+- `footers.py` interprets the statistics in those files.
+- `rewrites.py` rewrites queries that DataFusion would answer incorrectly.
+"""

@@ -1,4 +1,8 @@
-"""What the statistics in a Parquet file's footer say about a query's columns. No I/O."""
+"""Answers questions about a Parquet file from the statistics in its footer, without reading rows.
+
+`session.py` uses the answers to estimate a query's size and to avoid two kinds of wrong result:
+sums that overflow, and NaNs that go unnoticed. Each `footer` is a `pyarrow.parquet.FileMetaData`.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +11,15 @@ from typing import Any
 
 
 def memory_bytes(footer: Any) -> int:
-    """Return about how large the file's rows are in memory."""
+    """Estimate the number of bytes that the file's rows take in memory."""
     encoded = sum(footer.row_group(group).total_byte_size for group in range(footer.num_row_groups))
     return int(max(encoded, 8 * footer.num_rows * footer.num_columns))
 
 
 def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
-    """Return for each column of 64-bit integers among `names` (in lower case) how large its sum may
-    be.
+    """Return an upper bound on the absolute sum of each 64-bit integer column in `names`.
+
+    The `names` must be in lower case.
     """
     return {
         column.path: sum(
@@ -28,8 +33,10 @@ def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
 
 
 def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
-    """Return whether a column of floats (among `names`, if any) seems to have one value. Statistics
-    leave out NaN.
+    """Return whether the statistics show a single value for some floating-point column.
+
+    Such a column may still contain NaN, because statistics ignore NaN. Only the columns in `names`
+    (in lower case) are checked, or all columns if `names` is empty.
     """
     return any(
         len({bound for each in _statistics(footer, index) for bound in (each.min, each.max)}) == 1

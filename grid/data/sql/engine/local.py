@@ -1,7 +1,9 @@
-"""A task's files on this machine: its scratch folder, and as much of a Parquet file as it reads.
+"""Provides the local files that a SQL task needs: a scratch folder, and its Parquet input.
 
-DataFusion reads paths. Of a file on another peer it gets a sparse copy, with the footer and the
-column chunks that the task needs. Zeros are no valid page, so reading a hole is an error.
+DataFusion reads local paths, but a table's file may be on another machine, and a task often needs
+only a few of its columns and row groups. The task therefore makes a sparse copy that contains only
+the footer and those parts. The gaps contain zeros, which are not a valid Parquet page, so reading a
+gap by mistake raises an error instead of returning wrong rows.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ from grid.data.sql.engine.resources import prepare_worker
 from grid.data.sql.errors import SqlError
 
 WHOLE_BYTES_MAX = 4 << 20
-"""A smaller file is fetched whole, and stays here for later queries."""
+"""The size up to which a file is downloaded whole. It then stays available for later queries."""
 GAP_BYTES_MAX = 64 << 10
-"""Fetching so much costs less than another request."""
+"""The largest gap between two needed ranges that is cheaper to download than a second request."""
 
 
 @contextlib.contextmanager
 def scratch() -> Iterator[Path]:
-    """Begin a task: yield an empty folder on the peer's disk, and remove it afterwards."""
+    """Prepare this worker for DataFusion, and yield an empty folder that is removed afterwards."""
     prepare_worker()
     folder = grid.scratch().parent
     try:
@@ -37,8 +39,12 @@ def scratch() -> Iterator[Path]:
 
 
 def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan: str = "") -> str:
-    """Return a path with the row groups that begin within `span`, and of them the columns that the
-    text `scan` names.
+    """Return the local path of `file`, or of a sparse copy in `folder` that has the needed parts.
+
+    The needed parts are the footer and the row groups that start within the byte range `span`.
+    Within those, a column is needed if its name occurs in `scan`, which is DataFusion's description
+    of the scan. With the default arguments, only the footer is needed. Raises SqlError if the
+    footer of a remote file is invalid.
     """
     if file.size <= WHOLE_BYTES_MAX or all(map(is_at_hand, file.extents)):
         return os.path.abspath(file)
@@ -65,6 +71,7 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
 
 
 def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterator[tuple[int, int]]:
+    """Yield the byte ranges that `parquet` must copy, as (start, end)."""
     tail = 0
     for group in map(footer.row_group, range(footer.num_row_groups)):
         chunks = list(map(group.column, range(group.num_columns)))
@@ -74,4 +81,5 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
             tail = max(tail, end)
             if span[0] <= starts[0] < span[1] and chunk.path_in_schema.partition(".")[0] in scan:
                 yield start, end
-    yield tail, size  # page indexes and the footer
+    # The rest of the file holds the page indexes and the footer.
+    yield tail, size

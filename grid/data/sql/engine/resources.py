@@ -1,4 +1,10 @@
-"""How much memory and how many threads DataFusion gets in a task."""
+"""Decides how much memory and how many threads DataFusion may use in a SQL task.
+
+A task's memory limit reaches the worker process as its RLIMIT_DATA. That limit counts address
+space, and DataFusion's allocator and threads reserve far more address space than they use. The
+constant `RESERVED_BYTES` is therefore added to the rlimit. The peer still enforces the limit on the
+memory that is really used.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +17,30 @@ from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import capacity, processes
 
 OVERHEAD_BYTES = 150 << 20
-"""What Python and the libraries take of a task's memory."""
+"""The part of a task's memory that Python and the libraries themselves occupy."""
 POOL_BYTES_MIN = 16 << 20
 
 
 def limit_bytes() -> int:
-    """Return this task's memory limit; 0 if it has none."""
+    """Return this task's memory limit, or 0 if it has none."""
     limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
+    # The remainder is the real limit, whether or not RESERVED_BYTES has been added yet.
     return 0 if limit == resource.RLIM_INFINITY else limit % RESERVED_BYTES
 
 
 def pool_bytes() -> int:
-    """Return how much memory a core's operators may hold before they spill."""
+    """Return the memory that DataFusion's operators may use on one core before they spill to
+    disk.
+    """
     limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
-    # DataFusion counts neither batches under way nor waste
+    # Allow only a third, because DataFusion counts neither batches in flight nor allocator waste.
     return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)
 
 
 def prepare_worker() -> None:
-    """Set what Arrow and DataFusion read when they are loaded. The script's own process is left
-    alone.
+    """Adjust this worker's rlimit, and set the variables that Arrow and DataFusion read on import.
+
+    Do nothing in the script's own process. Variables that the user has set are left alone.
     """
     session, limit = current(), limit_bytes()
     if not session.worker:
@@ -39,11 +49,14 @@ def prepare_worker() -> None:
         processes.limit_allocations(limit + RESERVED_BYTES)
     if "datafusion" in sys.modules:
         return
-    # ms until freed memory goes back; fresh pages are slow
+    # This is the delay in milliseconds before freed memory is returned to the system. Getting fresh
+    # pages is slow, so the delay is long unless memory is limited.
     variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}
     if limit:
         variables["MIMALLOC_ALLOW_THP"] = "0"
-    if limit or session.setup.logged:  # on an embedded grid, a task may have all cores
+    # Use one thread, except when the script runs without a grid and without a memory limit. In that
+    # case one task may use all cores.
+    if limit or session.setup.logged:
         variables["TOKIO_WORKER_THREADS"] = "1"
     for name, value in variables.items():
         if name not in os.environ:

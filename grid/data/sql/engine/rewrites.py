@@ -1,6 +1,12 @@
-"""Queries that DataFusion itself answers wrongly, in words that it answers rightly. No I/O.
+"""Works around DataFusion's bugs by rewriting a query into an equivalent one that it gets right.
 
-Each has its queries in `tests/data/sql/shapes.sql`: when they pass without it, it can go.
+`session.frame_of` calls `bracketed` before it parses a query, and `corrected` afterwards. Each
+workaround looks for its pattern in the query's tokens, often confirms it in DataFusion's logical
+plan, and produces edits to the query's text. Throughout this file, `words` is the list of tokens,
+and `keys` has their lower-case texts.
+
+Every workaround has test queries in `tests/data/sql/shapes.sql`. Remove a workaround once its
+queries pass without it.
 """
 
 from __future__ import annotations
@@ -13,7 +19,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.text import Token, quoted, tokens
 
 Edit: TypeAlias = tuple[int, int, str]
-"""Characters `[start, end)`, and what takes their place."""
+"""A replacement of the characters `[start, end)` of a query, as (start, end, new text)."""
 _BEFORE_CONDITION = ("where", "having", "qualify", "on", "when", "and", "or")
 _CLAUSES = (
     "select",
@@ -31,11 +37,13 @@ _SET_OPERATORS = ("union", "except", "intersect")
 
 
 def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Collection[str]) -> str:
-    """Return the query that means what this one should, given its `DataFrame`. Raises SqlError.
+    """Return the query `text` with all workarounds applied that need its plan.
 
-    huge: columns whose sums may not fit 64 bits.
+    `frame` is the query's `DataFrame`, and `frame_of` parses another query. `huge` names the
+    columns whose sums may not fit into 64 bits. Raises SqlError if the query can't be corrected.
     """
     words = tokens(text + "\n;")
+    # DataFusion accepts a bare `FROM table`, but selects no columns for it.
     if not len(frame.schema()):
         if words[0].key != "from":
             raise SqlError("the query selects no columns")
@@ -56,16 +64,20 @@ def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Colle
 
 
 def bracketed(text: str) -> str:
-    """Return the query with `(a IS DISTINCT FROM b) AND c`: without brackets, DataFusion compares a
-    with `b AND c`.
+    """Put brackets around each IS DISTINCT FROM comparison that is followed by AND or OR.
+
+    DataFusion would parse `a IS DISTINCT FROM b AND c` as `a IS DISTINCT FROM (b AND c)`.
     """
     words = tokens(text + "\n;")
     keys = [token.key for token in words]
     edits: list[Edit] = []
-    # where the condition began in each open bracket, and what these have
+    # For each open bracket, `starts` has the index of the token at which the current condition
+    # began. The two sets hold the starts of conditions that contain IS DISTINCT FROM, and of those
+    # whose BETWEEN still awaits its AND.
     starts, comparing, between = [0], set(), set()
     for at, key in enumerate(keys):
-        if keys[at - 1] in (".", "as") and key != "(":  # a name
+        # After "." or AS, even a keyword is just a name.
+        if keys[at - 1] in (".", "as") and key != "(":
             continue
         if key in ("(", "[", "{", "case"):
             starts.append(at + 1)
@@ -92,17 +104,19 @@ def _edited(text: str, edits: list[Edit]) -> str:
 
 
 def _optimized(frame: Any) -> Any:
-    """Return the optimized plan, or None: the corrected query may have one, and if not it fails
-    later.
+    """Return the optimized logical plan of `frame`, or None if DataFusion can't optimize it.
+
+    The error is ignored because the corrected query may work. If it doesn't, it fails later.
     """
     try:
         return frame.optimized_logical_plan()
-    except Exception:  # DataFusion raises the bare class
+    # DataFusion raises plain `Exception`s.
+    except Exception:
         return None
 
 
 def _brackets(keys: list[str]) -> dict[int, int]:
-    """Return where each opening bracket is closed."""
+    """Map the index of each opening bracket to the index of its closing bracket."""
     ends, opened = {}, []
     for at, key in enumerate(keys):
         if key == "(":
@@ -115,11 +129,16 @@ def _brackets(keys: list[str]) -> dict[int, int]:
 def _set_comparisons(
     words: list[Token], frame: Any, is_valid: Callable[[list[Edit]], bool]
 ) -> list[Edit]:
-    """IN tells null from false only as an anti join on one key. `= ANY` and `<> ALL` always do, but
-    are slower.
+    """Return edits that make `IN`, `ANY` and `ALL` with a subquery give correct answers.
 
-    These in turn take the value on their left for the subquery's own column if it has the same
-    name, so that gets another. A correlated subquery can't be planned that way, and keeps its own.
+    There are two bugs:
+
+    1. `x IN (subquery)` may be null rather than false, which matters under a NOT, for example.
+       DataFusion gets this right only if it plans an anti join on a single key. In other cases we
+       write `= ANY` or `<> ALL`, which are slower but handle nulls correctly.
+    2. In `x = ANY (SELECT x ...)`, DataFusion takes the left `x` for the subquery's column. We
+       therefore rename the subquery's column. A correlated subquery can't be planned after that
+       renaming, so the edit is kept only if `is_valid` accepts it.
     """
     keys = [token.key for token in words]
     ends = _brackets(keys)
@@ -160,8 +179,12 @@ def _set_comparisons(
 
 
 def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[int]:
-    """Yield the places that are under a NOT, or within brackets whose truth is used as a value."""
-    # for each open bracket: whether that holds for all of it, and since the last AND or OR
+    """Yield the indexes of the tokens at which a condition's null differs in effect from false.
+
+    Those are the tokens under a NOT, and those within brackets whose result is used as a value.
+    """
+    # Each open bracket has two flags. The first says that null differs from false in the whole
+    # bracket. The second says that a NOT has occurred since the last AND or OR.
     levels = [(False, False)]
     for at, key in enumerate(keys):
         if any(levels[-1]):
@@ -177,8 +200,11 @@ def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[
 
 
 def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
-    """A column with one value counts as sorted, even after an outer join has added nulls. So the
-    value is disguised.
+    """Yield edits that hide constants from the optimizer where an outer join can make them null.
+
+    DataFusion treats a constant column as already sorted, even after an outer join has added nulls
+    to it. Sorts, windows and groups then go wrong. Wrapping the literal in `CASE WHEN random() >=
+    0` keeps its value, but stops DataFusion from seeing a constant.
     """
     keys = [token.key for token in words]
     plan = _optimized(frame) if "join" in keys and {"left", "right", "full"} & {*keys} else None
@@ -209,11 +235,14 @@ def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
 def _padded_constants(
     plan: Any, keys: set[str], padded: frozenset[str] = frozenset()
 ) -> Iterator[str]:
-    """Yield the columns that may be constant below an outer join, and that rows are sorted or
-    grouped by above it.
+    """Yield the columns that may be constant below an outer join and are used as keys above it.
 
-    keys: the words in all sorts, windows and groups above this operator. padded: those with such a
-    join in between. A range makes a constant too, if the files' statistics leave one value in it.
+    The function walks down the logical `plan`. `keys` has the words in all sorts, windows and
+    groups above the current operator. `padded` has those of them for which an outer join that can
+    add nulls lies in between.
+
+    A column may be constant if it is assigned a literal or compared with one. Even `<` and `>`
+    count, because the files' statistics may leave only one value in the range.
     """
     line = plan.display()
     for column, alias in re.findall(r"(\w+) AS (\w+)", line):
@@ -231,8 +260,9 @@ def _padded_constants(
 
 
 def _wide_sums(words: list[Token], frame: Any, huge: Collection[str]) -> Iterator[Edit]:
-    """A sum of whole numbers wraps around beyond 64 bits. Where a column's may, it is one of
-    decimals.
+    """Yield edits that cast the `huge` columns to decimals where they are summed.
+
+    DataFusion's sum of integers silently wraps around when it exceeds 64 bits.
     """
     keys = [token.key for token in words]
     for start, end in _brackets(keys).items():
@@ -243,7 +273,8 @@ def _wide_sums(words: list[Token], frame: Any, huge: Collection[str]) -> Iterato
                 rf"[\[ ]{re.escape(column.value)}:(\w+)",
                 frame.logical_plan().display_indent_schema(),
             )
-            if all("Int" in kind for kind in kinds):  # another column may have its name
+            # A column of another type may have the same name, and must not be cast.
+            if all("Int" in kind for kind in kinds):
                 yield column.end, column.end, "::DECIMAL(38, 0)"
 
 
@@ -264,7 +295,12 @@ def _selects(words: list[Token]) -> list[list[Token]]:
 
 
 def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
-    """After an outer join with USING, a key is taken from one side, though that may be null."""
+    """Yield edits that correct the key columns of outer joins with USING or NATURAL in one SELECT.
+
+    DataFusion takes such a key from one side of the join, although that side is null in unmatched
+    rows. The edits use `coalesce(a.key, b.key)` instead. Each of `pairs` is (join type, left
+    column, right column). Raises SqlError for joins that can't be corrected in this way.
+    """
     keys, names = [*(token.key for token in select), ""], {token.value for token in select}
     if not {"using", "natural"} & {*keys}:
         return
@@ -277,7 +313,7 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
     for key, found in joins.items():
         kinds = {kind for kind, *_ in found}
         tables = list(dict.fromkeys(table for _, *both in found for table in both))
-        # `*` takes the table whose name sorts first
+        # For `*`, DataFusion takes the key from the table whose name comes first in sort order.
         is_left_first = all(left < right for _, left, right in found)
         if kinds & {"Right", "Full"} or ("Left" in kinds and not is_left_first):
             if "" in tables or (len(found) > 1 and kinds & {"Right", "Full"}):

@@ -1,4 +1,8 @@
-"""DataFusion in a task: its settings, its share of the task's memory, and a query's tables."""
+"""Creates the DataFusion session in which a task plans or runs a SQL query.
+
+A task calls `open_session` to get a session with our settings and memory limits. To plan a query,
+it then calls `register` to declare the tables and views, and `frame_of` to parse the query.
+"""
 
 from __future__ import annotations
 
@@ -17,43 +21,52 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.table import NULL_PARTITION, Table, merged
 
 SETTINGS = {
-    "sql_parser.enable_ident_normalization": False,  # see `text.prepared`
+    # Names are taken literally, because `text.prepared` has already corrected their case.
+    "sql_parser.enable_ident_normalization": False,
     "sql_parser.default_null_ordering": "nulls_last",
     "sql_parser.enable_subquery_sort_elimination": False,
     "sql_parser.recursion_limit": 200,
-    # a few views would take their whole buffers into a shuffle
+    # Avoid Arrow's string view types. Even a few such values would drag their whole buffers into
+    # the files that tasks exchange.
     "sql_parser.map_string_types_to_utf8view": False,
     "execution.parquet.schema_force_view_types": False,
-    # a partition would read the files of others
+    # With work stealing, a partition would read files that belong to other partitions.
     "execution.enable_file_stream_work_stealing": False,
     "optimizer.enable_round_robin_repartition": False,
 }
 SPLIT = {
-    # they are filled by an operator in another process
+    # A dynamic filter would be filled by an operator that runs in another process.
     "optimizer.enable_dynamic_filter_pushdown": False,
-    "optimizer.enable_physical_uncorrelated_scalar_subquery": False,  # as are their values
-    # an interleave needs inputs that know how they are partitioned
+    # The value of a scalar subquery would also be computed in another process.
+    "optimizer.enable_physical_uncorrelated_scalar_subquery": False,
+    # DataFusion would replace a union with an interleave, whose inputs must know their
+    # partitioning.
     "optimizer.prefer_existing_union": True,
-    "optimizer.enable_sort_pushdown": False,  # what it tells a scan is not all in the plan's bytes
+    # Sort pushdown changes a scan in ways that the serialized plan doesn't fully record.
+    "optimizer.enable_sort_pushdown": False,
 }
-"""Without these, a plan that is cut gives wrong rows."""
+"""The settings for a plan that will be cut into stages. Without them it could return wrong rows."""
 FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
-"""For a query that ran out of memory: a sort-merge join spills to disk, a hash join can't."""
+"""The settings for retrying a query that ran out of memory.
+
+They choose sort-merge joins, which can spill to disk, whereas hash joins can't.
+"""
 ROOMY_BYTES = 512 << 20
-"""With such a pool, large batches are affordable; they are faster."""
+"""The size of memory pool from which we use larger record batches, which are faster."""
 DIRECT_KEYS_MAX = 1 << 20
-"""A join on integers within such a range looks them up in an array, of four bytes each, instead of
-hashing them.
+"""The widest range of integer keys for which a join uses an array instead of a hash table.
+
+The array takes four bytes for each value in the range.
 """
 
 
 class Registered(NamedTuple):
-    """What the footers of a query's files say."""
+    """The facts that `register` learned from the footers of a query's Parquet files."""
 
     size: int
-    """About how many bytes the tables are in memory."""
+    """The estimated size of all tables in memory, in bytes."""
     huge: set[str]
-    """Columns whose sums may not fit 64 bits."""
+    """The names of the integer columns whose sums may not fit into 64 bits."""
 
 
 def open_session(
@@ -63,8 +76,10 @@ def open_session(
     sorts: int = 8,
     cores: int = 1,
 ) -> Any:
-    """Return a `SessionContext` that spills into `folder`. sorts: how many of them share its
-    memory.
+    """Return a new `SessionContext` that spills to disk in `folder`.
+
+    `settings` override our defaults, and `frugal` adds the low-memory settings. The session gets
+    the memory of `cores` cores, and `sorts` is the number of sorts that will share that memory.
     """
     from datafusion import RuntimeEnvBuilder, SessionConfig, SessionContext
 
@@ -72,7 +87,7 @@ def open_session(
     chosen = {
         "execution.target_partitions": 1,
         "execution.batch_size": 16384 if pool >= ROOMY_BYTES else 8192,
-        # to merge what it holds, before it spills
+        # A sort reserves this memory so that it can merge its batches before it spills them.
         "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),
         "execution.perfect_hash_join_small_build_threshold": min(DIRECT_KEYS_MAX, pool >> 10),
         **SETTINGS,
@@ -90,19 +105,20 @@ def open_session(
 
 
 def configure(session: Any, settings: Mapping[str, object]) -> None:
-    """Change settings for the queries that are planned from now on."""
+    """Change the session's settings. The change affects queries that are planned afterwards."""
     for key, value in settings.items():
         session.sql(f"SET datafusion.{key} = {str(value).lower()}")
 
 
 @contextlib.contextmanager
 def explaining(query: str) -> Iterator[None]:
-    """Turn what DataFusion raises into SqlError or MemoryError."""
+    """Convert DataFusion's exceptions within the block to MemoryError or a readable SqlError."""
     try:
         yield
     except (GridError, OSError):
         raise
-    except Exception as error:  # it raises the bare class
+    # DataFusion raises plain `Exception`s.
+    except Exception as error:
         if errors.is_out_of_memory(error):
             raise MemoryError(str(error)) from None
         raise errors.explained(error, query) from None
@@ -111,8 +127,10 @@ def explaining(query: str) -> Iterator[None]:
 def frame_of(
     session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] = ()
 ) -> Any:
-    """Return the `DataFrame` of a query over registered tables. It can't write or change
-    anything.
+    """Parse `query`, apply our corrections, and return it as a DataFusion `DataFrame`.
+
+    The `tables` must have been registered. `huge` names the columns whose sums may overflow.
+    Statements that write data or change the session are rejected.
     """
     from datafusion import SQLOptions
 
@@ -128,6 +146,7 @@ def frame_of(
 
 
 def _names(fields: Any) -> Iterator[str]:
+    """Yield the names of Arrow `fields`, including those of nested fields."""
     for field in fields:
         yield field.name
         yield from _names(map(field.type.field, range(field.type.num_fields)))
@@ -136,10 +155,14 @@ def _names(fields: Any) -> Iterator[str]:
 def register(
     session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path, query: str = ""
 ) -> Registered:
-    """Make the tables known. Raises SqlError.
+    """Register `tables` in the session, and return what their files' footers reveal.
 
-    paths: where their files are, in order. DataFusion sees links in `folder` whose names are the
-    files' numbers, since it would take odd characters for patterns or escapes.
+    `paths` has the local path of each file, in the order of the tables and their files. DataFusion
+    would treat special characters in a path as patterns or escapes, so it is given symbolic links
+    in `folder` instead. Each link is named after the file's index in `paths`.
+
+    Raises SqlError if a file is not valid Parquet, a table's files are incompatible, or a view is
+    invalid.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -173,7 +196,9 @@ def register(
             if (schema := footer.schema.to_arrow_schema()) not in schemas:
                 schemas.append(schema)
         _register_table(session, name, table, root, schemas)
-    if may_hide_nan:  # DataFusion wouldn't read the column, but repeat that value
+    # If statistics show one value for a column, DataFusion repeats that value instead of reading
+    # the column. That would lose NaNs, which statistics ignore.
+    if may_hide_nan:
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
     register_views(session, tables, huge)
@@ -181,8 +206,10 @@ def register(
 
 
 def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[str] = ()) -> None:
-    """Make the views known, once all other tables are. Each is planned with only its own tables in
-    sight.
+    """Register the views among `tables`. All other tables must already be registered.
+
+    A view may use the same table name as the query or another view, for different data. Each view
+    is therefore planned while only its own tables are registered.
     """
     views = {name: table.view for name, table in tables.items() if table.view}
     if not views:
@@ -191,6 +218,7 @@ def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[s
     shown = list(frames)
 
     def show(scope: Mapping[str, str]) -> None:
+        """Replace the registered tables with `scope`, which maps names to keys of `frames`."""
         for name in shown:
             session.deregister_table(text.quoted(name))
         for name, key in scope.items():
@@ -212,6 +240,7 @@ def _escaped(value: object) -> str:
 
 
 def _register_table(session: Any, name: str, table: Table, root: Path, schemas: list[Any]) -> None:
+    """Register the Parquet files below `root` as one table, with its partition columns typed."""
     import pyarrow as pa
     from datafusion import column, functions, literal
 
@@ -226,7 +255,8 @@ def _register_table(session: Any, name: str, table: Table, root: Path, schemas: 
     for key, kind in types.items():
         value = functions.nullif(column(text.quoted(key)), literal(pa.scalar(NULL_PARTITION)))
         frame = frame.with_column(key, value.cast(pa.string() if pa.types.is_null(kind) else kind))
-    if types and table.schema is not None:  # partition columns have their places
+    # DataFusion puts partition columns last, so restore the order of the table's own schema.
+    if types and table.schema is not None:
         frame = frame.select(
             *(column(text.quoted(key)) for key in dict.fromkeys([*table.schema.names, *types]))
         )

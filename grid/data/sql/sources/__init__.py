@@ -1,6 +1,17 @@
-"""Tables that aren't plain files: databases, lake tables and views. Start with `gather.py`.
+"""The SQL tables that are not plain files: database tables, lake tables (Delta, Iceberg) and views.
 
-Each becomes Parquet files before the query is planned. What may change (a view's text, a database's
-rows, a lake's files) is asked for by a task, so a new leader gets the same answer. The command line
-imports `places.py` and `views.py`, which need no package.
+The data of each is turned into Parquet files before the query is planned. A view's text, a
+database's rows and a lake table's files can change at any time, so they are always read by tasks. A
+task's result is recorded, and a script that is restarted after a failure therefore sees the same
+data.
+
+- `gather.py` collects all tables of a query. Read it first.
+- `places.py` parses the path or URL of a table.
+- `databases.py` reads a database table, with the dialects in `postgres.py` and `sqlite.py`.
+  `pushdown.py` writes the SELECT that fetches only what the query needs.
+- `delta.py` and `iceberg.py` read lake tables, with shared helpers in `lakes.py`.
+- `views.py` stores and looks up views.
+
+The command line imports `places.py` and `views.py`, so these must work without DataFusion or
+pyarrow.
 """

@@ -1,6 +1,11 @@
-"""The tasks that ask a database through ADBC: for a table's columns, and for its rows.
+"""The tasks that copy a database's table into Parquet files for a SQL query.
 
-A table is read with one statement, so its rows are one snapshot. They pass through in batches.
+`describe_table` fetches the table's columns, so that the query can be analysed. `read_table` then
+fetches the rows. Both connect through ADBC, Arrow's database API, and leave the differences between
+databases to the `Database` protocol.
+
+A table is read with a single statement, so its rows form a consistent snapshot. The rows are
+streamed in batches and need not fit into memory.
 """
 
 from __future__ import annotations
@@ -20,48 +25,60 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Table
 
 FILE_BYTES = 256 << 20
-"""Of rows in memory. Several files spread over peers."""
+"""The in-memory size of the rows in one Parquet file. Separate files can go to separate
+machines.
+"""
 
 
 class Column(NamedTuple):
     """A column of a database's table."""
 
     kind: Any
-    """Its Arrow type."""
+    """The column's Arrow type."""
     selected: str
-    """The expression that reads it."""
+    """The SQL expression that reads the column in a SELECT list."""
     compared: str = ""
-    """The expression that filters use; "": the database would compare it in another way."""
+    """The SQL expression for the column in a WHERE clause.
+
+    It is empty if the database compares these values differently from DataFusion, so that it must
+    not filter by them.
+    """
 
 
 class Statement(NamedTuple):
-    """A SELECT, and the Arrow schema of its rows."""
+    """The text of a SELECT statement, and the Arrow schema of its rows."""
 
     text: str
     schema: Any
 
 
 class Database(Protocol):
-    """One table of a database, and the database's dialect."""
+    """The interface to one table of a database, in that database's SQL dialect."""
 
     bytewise: str
-    """The collation that compares strings as DataFusion does."""
+    """The name of the collation that compares strings byte by byte, as DataFusion does."""
 
     def connect(self) -> contextlib.AbstractContextManager[Any]:
-        """Open a DB-API connection of ADBC. Raises SqlError."""
+        """Open an ADBC connection with the DB-API interface. May raise SqlError."""
 
     def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
-        """Return the table's name in SQL, and its columns. Raises SqlError."""
+        """Return the table's name as written in SQL, and its columns by name.
+
+        Raises SqlError if the table doesn't exist.
+        """
 
     def string(self, value: str) -> str:
-        """Return a string as a literal."""
+        """Return `value` as a SQL string literal."""
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
-        """Yield the rows, with types that can be cast to the statement's."""
+        """Run `statement`, and yield record batches that can be cast to its schema."""
 
 
 class Described(NamedTuple):
-    """A table whose columns are known. `empty` stands in for it until its rows are."""
+    """A database table whose columns are known, but whose rows have not been read yet.
+
+    `empty` is a table with the same columns and no rows. It is used in planning.
+    """
 
     database: Database
     name: str
@@ -71,6 +88,7 @@ class Described(NamedTuple):
 
 @contextlib.contextmanager
 def _cursor(database: Database) -> Iterator[Any]:
+    """Yield a cursor, and turn the driver's errors into SqlErrors with advice and no password."""
     import pyarrow as pa
     from adbc_driver_manager import Error
 
@@ -79,7 +97,8 @@ def _cursor(database: Database) -> Iterator[Any]:
             yield cursor
     except (Error, OSError, pa.ArrowInvalid) as error:
         said = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
-        said = re.sub(r"password=[^&\s]*", "…", said)  # libpq repeats a URL that it can't parse
+        # If libpq can't parse a URL, its error quotes the URL, including the password.
+        said = re.sub(r"password=[^&\s]*", "…", said)
         how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
         if (walls := current().setup.walls) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
@@ -94,7 +113,7 @@ def _cursor(database: Database) -> Iterator[Any]:
 
 
 def store(schema: Any, batches: Any) -> grid.File:
-    """Store record batches as a Parquet file."""
+    """Store record batches on the grid as one Parquet file."""
     import pyarrow as pa
 
     path = grid.scratch("rows.parquet")
@@ -103,7 +122,7 @@ def store(schema: Any, batches: Any) -> grid.File:
 
 
 def describe_table(database: Database) -> Described:
-    """Ask for a table's columns. Raises SqlError."""
+    """Fetch the columns of a database's table. Raises SqlError if the database can't be read."""
     with local.scratch(), _cursor(database) as cursor:
         import pyarrow as pa
 
@@ -113,7 +132,10 @@ def describe_table(database: Database) -> Described:
 
 
 def read_table(database: Database, statement: Statement) -> list[grid.File]:
-    """Store a statement's rows; no file if there are none. Raises SqlError."""
+    """Run `statement` and store its rows as Parquet files. There are no files if there are no rows.
+
+    Raises SqlError if the database can't be read.
+    """
     with local.scratch(), _cursor(database) as cursor:
         schema = statement.schema
         batches = (
@@ -124,6 +146,9 @@ def read_table(database: Database, statement: Statement) -> list[grid.File]:
 
 
 def _one_file(batches: Iterator[Any]) -> Iterator[Any]:
+    """Yield items of `batches` until they reach `FILE_BYTES`, and leave the rest in the
+    iterator.
+    """
     size = 0
     for batch in batches:
         yield batch

@@ -1,8 +1,11 @@
-"""A snapshot of a Delta table. `deltalake` reads the log; the data files are scanned where they
-lie.
+"""Turns one version of a Delta Lake table into a list of Parquet files for a SQL query.
 
-A file with deleted rows, or whose columns have other names than the table's, is first written anew.
-A table with a reader feature that isn't known here is refused.
+A task reads the table's transaction log with the package `deltalake`. Most data files can then be
+queried as they are. A file is first rewritten by a task if some of its rows have been deleted, or
+if the table maps its columns to other names.
+
+A table that requires a reader feature outside `FEATURES` is rejected, because we might return wrong
+rows for it.
 """
 
 from __future__ import annotations
@@ -33,8 +36,9 @@ _PHYSICAL = b"delta.columnMapping.physicalName"
 
 
 def snapshot(place: Place, files: Files) -> Table:
-    """Return the table as of the version or time that the place names, else the latest. Raises
-    SqlError.
+    """Return the table at the version or time that `place` names, or else at its latest version.
+
+    This function runs in the script. Raises SqlError if the table can't be read.
     """
     table, names, kept = grid.submit(read_delta_log, place, files).result()
     rewritten = {
@@ -52,8 +56,11 @@ def snapshot(place: Place, files: Files) -> Table:
 
 
 def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], list[Any]]:
-    """Return the snapshot, its columns' names by those in the files if they differ, and for each
-    file a mask or None.
+    """Read the table's transaction log. This function runs as a task.
+
+    Return the table, a dict and a list. The dict maps the column names in the files to those of the
+    table, and is empty if the table uses no column mapping. For each file, the list has a boolean
+    mask of the rows to keep, or None to keep all.
     """
     with reading(place) as folder:
         import pyarrow as pa
@@ -89,10 +96,12 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
 
 
 def _open(place: Place, folder: str) -> Any:
+    """Open the copy of the log in `folder` at the requested version, and check its features."""
     from deltalake import DeltaTable
 
     log, version = DeltaTable(folder), place.number
-    # the library would go by the files' times, which are those of the copy
+    # Use the times recorded in the commits. The library would use the log files' modification
+    # times, which only say when we copied the files.
     if place.as_of_ms is not None:
         times = {
             each["version"]: each.get("inCommitTimestamp") or each["timestamp"]
@@ -111,6 +120,9 @@ def _open(place: Place, folder: str) -> Any:
 
 
 def _names(log: Any, fields: Any) -> dict[str, str]:
+    """Map the column names in the files to the table's. The dict is empty without column
+    mapping.
+    """
     mode = log.metadata().configuration.get("delta.columnMapping.mode", "none")
     if mode == "none":
         return {}
@@ -122,7 +134,10 @@ def _names(log: Any, fields: Any) -> dict[str, str]:
 def rewrite_delta_file(
     place: Place, file: grid.File, names: dict[str, str], kept: Any
 ) -> grid.File:
-    """Return the file with its columns renamed, and only the rows that the mask keeps."""
+    """Store a copy of `file` with its columns renamed by `names` and its deleted rows removed.
+
+    `kept` is a boolean mask of the rows to keep, or None to keep all. This function runs as a task.
+    """
     with reading(place):
         import pyarrow as pa
         import pyarrow.parquet as pq
@@ -134,7 +149,8 @@ def rewrite_delta_file(
             if names
             else own
         )
-        masks = [] if kept is None else [kept]  # a mask may end at the last deleted row
+        # The mask may end at the last deleted row, so it is padded with True.
+        masks = [] if kept is None else [kept]
         mask = pa.concat_arrays([*masks, pa.repeat(True, source.metadata.num_rows)])
 
         def batches() -> Iterator[Any]:

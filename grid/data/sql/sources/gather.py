@@ -1,5 +1,13 @@
-"""Finds all that a query reads, through its views, and has it turned into tables. Runs in the
-script.
+"""Finds every table that a SQL query uses, directly or through views, and turns each into a
+`Table`.
+
+This is the first step of `grid.sql`, and it runs in the user's script. Files, data frames and lake
+tables (Delta, Iceberg) become lists of Parquet files directly. Database tables take three steps,
+so that only the necessary data is fetched:
+
+1. A task fetches the table's columns.
+2. A task plans the query with an empty table in its place, and derives a SELECT statement.
+3. A task runs that statement and stores the rows.
 """
 
 from __future__ import annotations
@@ -30,13 +38,15 @@ T = TypeVar("T")
 
 
 def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
-    """Return the tables and views that a query uses. Without `read`, databases give no rows. Raises
-    SqlError.
+    """Return the tables and views that `query` uses, by name. `given` has the user's named tables.
+
+    If `read` is false, database tables are left empty. Raises SqlError if a table can't be read.
     """
     try:
         return _gather(query, given, read)
     except SqlError as error:
-        raise SqlError(str(error)) from None  # a task's traceback says nothing about the query
+        # Drop the task's traceback, which tells the user nothing about the query.
+        raise SqlError(str(error)) from None
 
 
 def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table]:
@@ -44,6 +54,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     asked: dict[str, databases.Described] = {}
 
     def add(key: str, name: str, source: Any, within: str) -> None:
+        """Add `source` to `tables` under `key`. The query `within` refers to it as `name`."""
         try:
             found = _open(name, source, within, is_own=key == name)
         except FileNotFoundError as error:
@@ -51,7 +62,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         if not isinstance(found, Table):
             asked[key] = _call(databases.describe_table, found, tags=_tags(found))
             found = asked[key].empty
-        # Parts are fetched only when read.
+        # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
         tables[key] = replace(
             found, files=[file.part() for file in found.files], hidden=key != name
         )
@@ -60,6 +71,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         add(name, name, given.get(name, name), query)
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
+    # Views that only other views use, and the tables of views, get keys with a space. This keeps
+    # them apart from the query's own tables of the same name.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
@@ -85,6 +98,9 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
 
 
 def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
+    """Run `task` on a peer that has `tags`, without speculative duplicates, and return its
+    result.
+    """
     return grid.options(pure=False, tags=tags).submit(task, *args).result()
 
 
@@ -93,7 +109,7 @@ def _tags(database: databases.Database) -> tuple[str, ...]:
 
 
 def read_views(names: list[str]) -> dict[str, views.View]:
-    """The task that looks up these views, and all that they use."""
+    """Look up the named views and all views that they use. This function runs as a task."""
     try:
         return views.Views(current().setup.home).closure(names)
     except NoPeer:
@@ -104,6 +120,10 @@ def read_views(names: list[str]) -> dict[str, views.View]:
 
 
 def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases.Database:
+    """Return the `Table` for `source`, or a `Database` if it names a database's table.
+
+    `is_own` is true for a table of the user's query, and false for a table of a view.
+    """
     if isinstance(source, grid.File) or not isinstance(source, str | os.PathLike):
         return resolve(name, source, query)
     place = places.parse(os.path.expanduser(source), lambda pattern: bool(_matching(pattern)[1]))
@@ -113,13 +133,15 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
     if importlib.util.find_spec(module) is None:
         setup = current().setup
         how = "submit with --with" if setup.code else "pip install"
-        if is_session(setup):  # other machines get the packages that it had when it connected
+        # Other machines get only the packages that were installed when `grid.connect` was called.
+        if is_session(setup):
             how = "connect anew after pip install"
         raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
     if place.kind == "postgresql":
         database = Postgres(place)
         if is_own and not current().setup.away:
-            # with a misspelt name, the query would wait for a machine that has it
+            # Check that the secret exists here. If its name were misspelt, the query would wait
+            # forever for a machine that has such a secret.
             database.password()
         return database
     if place.kind == "sqlite":
@@ -135,8 +157,10 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:
-    """Return the files that a pattern names, and from where: the working folder, else the
-    script's.
+    """Return the folder in which `pattern` matches, and the matching files.
+
+    A relative pattern is tried in the working directory first, and then in the script's folder. If
+    nothing matches, both results are empty.
     """
     is_relative = not os.path.isabs(pattern) and not fs.is_url(pattern)
     for base, each in (
@@ -152,7 +176,7 @@ def _matching(pattern: str) -> tuple[str, list[grid.File]]:
 
 
 def _lake_files(place: Place) -> dict[str, grid.File]:
-    """Return all files of a lake table, by their paths within its folder."""
+    """Return all files of a lake table, by their paths relative to the table's folder."""
     if fs.is_url(place.path):
         return _call(list_table, place.path)
     base, files = _matching(glob.escape(place.path) + "/**")
@@ -163,5 +187,5 @@ def _lake_files(place: Place) -> dict[str, grid.File]:
 
 
 def list_table(url: str) -> dict[str, grid.File]:
-    """The task that lists a folder in grid://."""
+    """Return the files below a `grid://` folder by their relative paths. This runs as a task."""
     return {os.path.relpath(fs.normal(file.url), fs.normal(url)): file for file in grid.files(url)}

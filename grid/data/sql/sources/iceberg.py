@@ -1,9 +1,11 @@
-"""A snapshot of an Iceberg table, from its folder and without a catalog. PyIceberg reads the
-metadata.
+"""Turns one snapshot of an Iceberg table into a list of Parquet files for a SQL query.
 
-A data file is scanned where it lies if reading it by its columns' names gives the table's rows.
-Otherwise (renamed columns, deleted rows, files from elsewhere) PyIceberg first writes it anew. It
-refuses equality deletes.
+The table is read from its folder, without a catalog. A task reads its metadata with PyIceberg.
+
+Iceberg identifies columns by id, whereas our queries match them by name. A data file is queried as
+it is only if matching by name gives the right rows. Otherwise a task first rewrites the file with
+PyIceberg. That is necessary after columns were renamed or rows were deleted, and for files that
+were imported into the table. PyIceberg rejects tables with equality deletes.
 """
 
 from __future__ import annotations
@@ -20,8 +22,9 @@ from grid.data.sql.table import Table
 
 
 def snapshot(place: Place, files: Files) -> Table:
-    """Return the table as of the snapshot or time that the place names, else the latest. Raises
-    SqlError.
+    """Return the table at the snapshot or time that `place` names, or else at its latest snapshot.
+
+    This function runs in the script. Raises SqlError if the table can't be read.
     """
     schema, direct, others = grid.submit(read_iceberg_metadata, place, files).result()
     rewritten = [grid.submit(rewrite_iceberg_file, place, *arguments) for arguments in others]
@@ -31,8 +34,10 @@ def snapshot(place: Place, files: Files) -> Table:
 def read_iceberg_metadata(
     place: Place, files: Files
 ) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
-    """Return the schema, the files to scan as they are, and the arguments for rewriting each other
-    one.
+    """Read the table's metadata. This function runs as a task.
+
+    Return the table's Arrow schema, the files that can be queried as they are, and the arguments of
+    `rewrite_iceberg_file` for each remaining file.
     """
     with reading(place):
         from pyiceberg.serializers import FromInputFile
@@ -45,6 +50,8 @@ def read_iceberg_metadata(
             metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
         )
         columns, by_name = scan.projection(), _is_read_by_name(metadata)
+        # Each rewriting task gets a copy of the metadata, so leave out the history, which can be
+        # large.
         short = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
@@ -68,7 +75,11 @@ def read_iceberg_metadata(
 def rewrite_iceberg_file(
     place: Place, files: Files, work: tuple[Any, Any, Any, list[Any]]
 ) -> grid.File:
-    """Return a data file's rows as the table has them."""
+    """Store a copy of one data file with the table's columns and without deleted rows.
+
+    This function runs as a task. `work` has the table's metadata, its columns, the data file and
+    the delete files that apply to it.
+    """
     with reading(place):
         from pyiceberg.expressions import AlwaysTrue
         from pyiceberg.io.pyarrow import ArrowScan
@@ -87,7 +98,10 @@ def rewrite_iceberg_file(
 
 
 def _current(files: Files) -> str:
-    """Return the metadata file with the highest number."""
+    """Return the path of the current metadata file, which is the one with the highest number.
+
+    Raises ValueError if the numbers don't identify one file.
+    """
     numbers = {
         path: int(found[1])
         for path in files
@@ -95,7 +109,7 @@ def _current(files: Files) -> str:
     }
     last = max(numbers.values(), default=0)
     latest = [path for path, number in numbers.items() if number == last]
-    # a commit that lost, or a table that was made again
+    # Numbers repeat if a commit lost a race with another, or if the table was created again.
     if len(latest) != 1 or list(numbers.values()).count(0) > 1:
         raise ValueError(
             "only its catalog knows its current metadata. Name the file: "
@@ -105,6 +119,7 @@ def _current(files: Files) -> str:
 
 
 def _snapshot_id(place: Place, metadata: Any) -> int | None:
+    """Return the id of the snapshot that `place` asks for, or None for the latest."""
     wanted = place.number
     if place.as_of_ms is not None:
         wanted = [
@@ -122,19 +137,24 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
 
 
 def _is_read_by_name(metadata: Any) -> bool:
-    """Return whether each name has always meant one column, which is in the files or null."""
+    """Return whether the data files can safely be read by their column names.
+
+    That requires that each name has always belonged to the same column with the same type, and that
+    a column which a file lacks is null.
+    """
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}
     return (
         len(forms)
         == len({field.field_id for field in fields})
         == len({field.name for field in fields})
-        # none expired
+        # A gap in the ids means that an old schema has expired, and we can't check it.
         and sorted(schema.schema_id for schema in metadata.schemas)
         == list(range(len(metadata.schemas)))
         and all(field.initial_default is None for field in fields)
         and metadata.name_mapping() is None
-        and all(  # other names are escaped in the files
+        # Names with other characters are escaped in the data files.
+        and all(
             re.fullmatch(r"[A-Za-z_]\w*", schema.find_field(number).name, re.ASCII)
             for schema in metadata.schemas
             for number in schema.field_ids
@@ -143,6 +163,7 @@ def _is_read_by_name(metadata: Any) -> bool:
 
 
 def _arrow(columns: Any) -> Any:
+    """Convert an Iceberg schema to an Arrow schema with the ordinary string and binary types."""
     import pyarrow as pa
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
@@ -158,15 +179,17 @@ def _arrow(columns: Any) -> Any:
 
 
 def _within(location: str, root: str) -> str:
-    """Return a path within the table's folder. The metadata has the URLs under which it was
-    written.
+    """Return `location` relative to `root`, the table's original location.
+
+    The metadata records absolute URLs from when the table was written, but the folder may have been
+    moved since.
     """
     location, root = (re.sub(r"^(\w+:)?/+", "/", each) for each in (location, root))
     return location.removeprefix(root.rstrip("/") + "/")
 
 
 def _io(files: Files, root: str) -> Any:
-    """Return PyIceberg's way to the files, wherever the table lies now."""
+    """Return a PyIceberg `FileIO` that opens the URLs in the metadata by looking in `files`."""
     from pyarrow.fs import LocalFileSystem
     from pyiceberg.io.pyarrow import PyArrowFile, PyArrowFileIO
 

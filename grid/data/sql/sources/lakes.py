@@ -1,4 +1,9 @@
-"""What Delta and Iceberg tables share: their files by name, and their libraries' errors."""
+"""Helpers for reading Delta and Iceberg tables ("lake tables"), shared by `delta.py` and
+`iceberg.py`.
+
+Such a table is a folder of data files, with metadata that says which files belong to each snapshot
+(version) of the table.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +17,13 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.places import Place
 
 Files = Mapping[str, grid.File]
-"""All files of a table, of any snapshot, by their paths within its folder."""
+"""The files of all snapshots of a table, by their paths relative to the table's folder."""
 
 
 def file_of(files: Files, path: str) -> grid.File:
-    """Return a file that a snapshot names. Raises FileNotFoundError."""
+    """Return the file at `path`, which the metadata names. Raises FileNotFoundError if it is
+    gone.
+    """
     if path not in files:
         raise FileNotFoundError(f"its file {path} was removed, or lies outside the table's folder")
     return files[path]
@@ -24,13 +31,14 @@ def file_of(files: Files, path: str) -> grid.File:
 
 @contextlib.contextmanager
 def reading(place: Place) -> Iterator[Path]:
-    """Begin a task: yield an empty folder, and turn what a library raises into SqlError."""
+    """Yield a scratch folder for a task, and turn the table library's exceptions into SqlError."""
     with local.scratch() as folder:
         try:
             yield folder
         except (grid.GridError, MemoryError):
             raise
-        except Exception as error:  # they have no common class
+        # The libraries' exceptions have no common base class.
+        except Exception as error:
             raise SqlError(
                 f"can't read the table {place}: {' '.join(str(error).split())}"
             ) from None

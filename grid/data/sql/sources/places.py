@@ -1,5 +1,10 @@
-"""What the text of a table's place means, and which packages read it. No message here repeats a
-password.
+"""Parses the path or URL that a user gives for a SQL table, which we call the table's place.
+
+A place can name plain files, a table of PostgreSQL or SQLite, or a lake table (Delta or Iceberg).
+The command line and `grid.sql` both use this module, to decide how to read a table and which
+packages that needs.
+
+A URL with a password is rejected, and no error message here repeats the password.
 """
 
 from __future__ import annotations
@@ -22,20 +27,25 @@ PACKAGES = {
     "delta": ("deltalake", "deltalake>=1.7,<2"),
     "iceberg": ("pyiceberg", "pyiceberg>=0.12,<1"),
 }
-"""For each kind of place, the module that reads it and its requirement."""
+"""The module that reads each kind of place, and the requirement that installs that module."""
 _SQLITE = re.compile(r"(.*\.(?:sqlite3?|db3?))(?:/([^/]+))?", re.IGNORECASE)
 _TRAVEL = re.compile(r"(.*)\?(version|snapshot|as_of)=(.*)")
+"""Matches a lake table's path followed by an option that selects an older version."""
 _PASSWORD = re.compile(r"\w://[^/:\s']*:[^\s']*@|\w://[^\s']*[?&]\w*password=", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
 class Place:
-    """kind: a key of PACKAGES, or "files". path: a file, folder or pattern, or a database's URL."""
+    """The parsed location of a table."""
 
     kind: str
+    """The kind of table, which is "files" or a key of `PACKAGES`."""
     path: str
+    """The file, folder or pattern, or the URL of the database."""
     table: str = ""
+    """The name of the table in a database, or the path of an explicit Iceberg metadata file."""
     options: dict[str, str] = field(default_factory=dict)
+    """The parameters that followed the "?"."""
 
     def __str__(self) -> str:
         if self.kind == "postgresql":
@@ -50,7 +60,9 @@ class Place:
 
     @property
     def is_local(self) -> bool:
-        """Whether a database's host means another server on each machine."""
+        """True if the database's host is local, such as `localhost`, and so differs on each
+        machine.
+        """
         host = (
             self.options.get("hostaddr")
             or self.options.get("host")
@@ -66,13 +78,18 @@ class Place:
 
     @property
     def number(self) -> int | None:
-        """The version or snapshot of a lake table that is asked for. Raises ValueError."""
+        """The requested version or snapshot id of a lake table. Raises ValueError if it is
+        malformed.
+        """
         text = self.options.get("version", self.options.get("snapshot"))
         return None if text is None else int(text)
 
     @property
     def as_of_ms(self) -> int | None:
-        """The time that is asked for; UTC unless it has a zone. Raises ValueError."""
+        """The requested time of a lake table, in milliseconds since 1970.
+
+        A time without a zone is UTC. Raises ValueError if the time is malformed.
+        """
         if "as_of" not in self.options:
             return None
         time = datetime.datetime.fromisoformat(self.options["as_of"])
@@ -80,12 +97,12 @@ class Place:
 
 
 def requirements(kinds: set[str]) -> list[str]:
-    """Return what a job needs to read places of these kinds."""
+    """Return the packages that a job needs in order to read places of these kinds."""
     return [requirement for kind, (_, requirement) in PACKAGES.items() if kind in kinds]
 
 
 def refuse_password(text: str) -> None:
-    """Raise SqlError if a URL holds a password."""
+    """Raise SqlError if `text` contains a URL with a password."""
     if _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
         how = (
             "Type: grid secret NAME, "
@@ -97,12 +114,17 @@ def refuse_password(text: str) -> None:
 
 
 def matches_here(pattern: str) -> bool:
-    """Return whether a pattern names anything on this machine, or in grid://."""
+    """Return whether `pattern` matches anything on this machine, or in `grid://` if it is a URL."""
     return bool(fs.glob(pattern) if fs.is_url(pattern) else next(glob.iglob(pattern), None))
 
 
 def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
-    """Return what a place is. matches: whether a pattern names anything. Raises SqlError."""
+    """Parse `text` as the place of a table.
+
+    The kind of place can depend on which files exist, and `matches` tells whether a glob pattern
+    matches anything. Raises SqlError if `text` is malformed, has an unsupported scheme or contains
+    a password.
+    """
     refuse_password(text)
     if text.startswith(("postgresql://", "postgres://")):
         return _postgres(text)
@@ -116,7 +138,7 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     if text.startswith("sqlite:"):
         rest = text.removeprefix("sqlite:").removeprefix("//")
         rest = rest[1:] if rest.startswith("//") else rest
-        # after three slashes, SQLAlchemy's users write a relative path
+        # Also try a relative path, because that is what `sqlite:///path` means in SQLAlchemy.
         for whole in (rest, rest.lstrip("/")):
             for path, table in (whole.rpartition("/")[::2], (whole, "")):
                 if is_file(path):
@@ -145,6 +167,7 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
 
 
 def _lake(place: Place) -> Place:
+    """Return `place` after checking that its version or time is well-formed."""
     try:
         _ = place.number, place.as_of_ms
     except ValueError:

@@ -1,7 +1,11 @@
-"""A table of PostgreSQL: which machine asks for it, with which password, and its types in Arrow.
+"""Reads a PostgreSQL table for a SQL query.
 
-A password is read in the task that connects, from that machine's own home. It is in no argument,
-result or error.
+This module decides which machine connects to the server, finds the password, and maps PostgreSQL's
+types to Arrow's.
+
+A password is kept as a named secret (`grid secret NAME`) and never leaves its machine. The task
+that connects is sent to a machine that has the secret, and reads it there. The password therefore
+appears in no task argument, result or error message.
 """
 
 from __future__ import annotations
@@ -22,7 +26,9 @@ from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
-"""A server that is gone must end the query, not hold it."""
+"""The default connection parameters. With the timeouts, a dead server fails a query instead of
+hanging it.
+"""
 DECIMAL_DIGITS_MAX = 38
 _COLUMNS = """
 SELECT attrelid::regclass::text, attname::text,
@@ -34,7 +40,7 @@ WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY at
 
 @dataclass(frozen=True)
 class Postgres:
-    """See `databases.Database`."""
+    """A table of a PostgreSQL database. `databases.Database` documents the shared methods."""
 
     place: Place
     bytewise = '"C"'
@@ -43,12 +49,14 @@ class Postgres:
         return f"{self.place.path}/{self.place.table}"
 
     def tags(self) -> tuple[str, ...]:
-        """Return the tags of the peers that can ask: those with its secret, or on the machine that
-        named it.
+        """Return the tags that a peer must have in order to connect to this database.
+
+        If the URL names a secret, the peer must have that secret. If it names none, or if the host
+        is local, the peer must be on the machine where the user wrote the URL.
         """
         options = self.place.options
         tags = [f"secret:{options['secret']}"] if "secret" in options else []
-        # only there `localhost` and ~/.pgpass mean what the user does
+        # `localhost` and ~/.pgpass have their intended meaning only on the user's own machine.
         if self.place.is_local or not tags:
             tags.append(
                 f"machine:{options['machine']}"
@@ -58,8 +66,9 @@ class Postgres:
         return tuple(tags)
 
     def password(self) -> dict[str, str]:
-        """Return the password as a connection's parameter, if a secret is named. Raises
-        SqlError.
+        """Return the connection parameter with the password, or {} if the URL names no secret.
+
+        Raises SqlError if this process can't read the secret.
         """
         name, home = self.place.options.get("secret"), current().setup.home
         if name is None:
@@ -67,7 +76,8 @@ class Postgres:
         try:
             return {"password": (secrets.folder(home_folder(home)) / name).read_text("utf-8")}
         except FileNotFoundError:
-            # on peers, the task goes to the machine that has the secret
+            # Without a grid, an environment variable can supply the secret. On a grid, the task is
+            # sent to a machine that has the secret instead.
             if not home and name in os.environ:
                 return {"password": os.environ[name]}
             setup = current().setup
@@ -118,6 +128,10 @@ class Postgres:
 
 
 def _column(name: str, declared: str) -> Column:
+    """Return the Arrow type and SQL expressions for the column `name` of the type `declared`.
+
+    Types that have no Arrow equivalent here are read as text.
+    """
     import pyarrow as pa
 
     found = re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)
@@ -146,7 +160,8 @@ def _column(name: str, declared: str) -> Column:
     }
     if declared in kinds:
         return Column(kinds[declared], name, name)
-    # Arrow has no infinity, and the driver would turn it into a day long ago
+    # Arrow has no infinite dates, and the driver would turn one into a date in the distant past.
+    # Use the years 9999 and 1 instead.
     if declared in moments:
         ends = "WHEN 'infinity' THEN '9999-12-31 00:00Z' WHEN '-infinity' THEN '0001-01-01 00:00Z'"
         return Column(moments[declared], f"CASE {name} {ends} ELSE {name} END", name)

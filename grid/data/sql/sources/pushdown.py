@@ -1,9 +1,14 @@
-"""What a query needs of a database's table: the columns and filters of DataFusion's scans, in SQL.
+"""Writes the SELECT statements that fetch from a database only the data that a query needs.
 
-The query applies all its filters again, so a database may return too many rows, but never too few.
-Only a column compared with constants is passed on. Functions, arithmetic and casts differ between
-engines (which is why DataFusion's unparser isn't used), as do collations and the last bit of
-floats.
+A task plans the query with DataFusion, and translates the columns and filters of each scan of a
+database's table into that database's SQL. For example, `SELECT name FROM t WHERE age > 30 AND
+lower(city) = 'oslo'` fetches three columns, with the condition `age > 30`.
+
+The query applies all its filters again afterwards. A statement may therefore return too many rows,
+but it must never return too few. Functions, arithmetic and casts differ between engines, so we pass
+on only simple tests of a column, such as comparisons with constants. This is also why we don't use
+DataFusion's own SQL generator. Strings and floats need extra care, because collations and rounding
+differ too.
 """
 
 from __future__ import annotations
@@ -23,22 +28,28 @@ from grid.data.sql.table import Table
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
 DEPTH_MAX = 40
-"""Of AND and OR within each other. SQLite's parser takes about a hundred brackets."""
+"""The deepest nesting of AND and OR that is passed on. SQLite can parse about a hundred
+brackets.
+"""
 FLOAT_SLACK = 1e-6
-"""Relative. It covers the rounding of a 32-bit float's digits."""
+"""The relative margin by which comparisons of floats are widened, to cover 32-bit rounding."""
 _MIRRORED = {"=": "=", "!=": "!=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 
 
 def plan_reads(
     query: str, tables: Mapping[str, Table], asked: Mapping[str, Described]
 ) -> dict[str, Statement]:
-    """The task that finds the statement for each database's table; none for one that isn't read.
-    Raises SqlError.
+    """Return the statement to run for each database table in `asked`. This runs as a task.
+
+    A table that the optimized query never reads gets no statement. Raises SqlError if the query is
+    invalid.
     """
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
         marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
-        for key, mark in marks.items():  # a scan has the name under which its files were registered
+        # A scan in the plan shows the name under which its files were registered. Register each
+        # table under a unique marker, so that its scans can be found even inside views.
+        for key, mark in marks.items():
             (folder / mark).mkdir()
             context.register_parquet(mark, f"{folder / mark}/", schema=tables[key].schema)
             context.register_view(text.quoted(key), context.table(mark))
@@ -55,7 +66,8 @@ def plan_reads(
         for key, mark in marks.items():
             scans = list(_scans(plan, mark))
             if count := len(re.findall(rf"TableScan: {mark}\b", plan.display_indent())):
-                # A scan within an expression can't be looked at.
+                # `_scans` can't reach a scan inside a subquery expression. If the plan's text shows
+                # such a scan, fetch the whole table.
                 statements[key] = _StatementWriter(asked[key], has_clock).statement(
                     scans if len(scans) == count else []
                 )
@@ -63,6 +75,7 @@ def plan_reads(
 
 
 def _scans(plan: Any, mark: str) -> Iterator[Any]:
+    """Yield the scans of the table that is registered as `mark` in the logical `plan`."""
     if re.match(rf"TableScan: {mark}\b", plan.display()):
         yield plan
     for below in plan.inputs():
@@ -70,10 +83,12 @@ def _scans(plan: Any, mark: str) -> Iterator[Any]:
 
 
 def _all(conditions: list[str]) -> str:
+    """Join conditions with AND. An empty condition is always true."""
     return " AND ".join(filter(None, conditions))
 
 
 def _any(conditions: list[str]) -> str:
+    """Join conditions with OR. An empty condition is always true, and so makes the result empty."""
     conditions = list(dict.fromkeys(conditions))
     if not all(conditions):
         return ""
@@ -83,21 +98,31 @@ def _any(conditions: list[str]) -> str:
 
 @dataclass(frozen=True)
 class _StatementWriter:
-    """Writes SQL for one table. A condition of "" lets all rows pass."""
+    """Translates DataFusion's scans of one table into the database's SQL.
+
+    A filter that can't be translated safely becomes the empty condition, which accepts every row.
+    """
 
     table: Described
     has_clock: bool
-    """Constants may come from the clock, which is later when the query runs."""
+    """True if the query uses `now()` or a similar function.
+
+    Any constant may then come from the clock, which will have advanced by the time the query runs.
+    The only comparisons that remain safe to pass on are lower bounds on dates and timestamps.
+    """
 
     def statement(self, scans: list[Any]) -> Statement:
-        """Return the statement whose rows serve all these scans; without any, the whole table."""
+        """Return one statement that fetches the data for all `scans`, or the whole table if
+        none.
+        """
         import pyarrow as pa
 
         columns = self.table.columns
         if scans and all(" projection=[" in scan.display() for scan in scans):
             needed = {name for scan in scans for _, name in scan.to_variant().projection()}
             columns = {name: column for name, column in columns.items() if name in needed}
-        sql = f"SELECT {', '.join(column.selected for column in columns.values()) or 1} FROM {self.table.name}"
+        selected = ", ".join(column.selected for column in columns.values())
+        sql = f"SELECT {selected or 1} FROM {self.table.name}"
         filters = [scan.to_variant().filters() for scan in scans]
         if where := _any([_all([self._condition(each) for each in some]) for some in filters]):
             sql += f" WHERE {where}"
@@ -111,6 +136,9 @@ class _StatementWriter:
         )
 
     def _column(self, expression: Any) -> str:
+        """Return the SQL for `expression` if it is a column that the database may filter, else
+        "".
+        """
         return (
             self.table.columns[expression.to_variant().name()].compared
             if expression.variant_name() == "Column"
@@ -118,6 +146,7 @@ class _StatementWriter:
         )
 
     def _condition(self, expression: Any, depth: int = 0) -> str:
+        """Translate a filter into a condition that accepts at least the same rows."""
         kind = expression.variant_name()
         if (
             kind not in ("BinaryExpr", "InList", "Like", "IsNull", "IsNotNull", "Not")
@@ -138,7 +167,8 @@ class _StatementWriter:
             )
         if kind == "InList":
             return self._compared(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
-        if kind == "Like":  # SQLite's ignores case, so its NOT LIKE finds too few
+        # SQLite's LIKE ignores case, so its NOT LIKE would return too few rows.
+        if kind == "Like":
             is_plain = (
                 not node.negated()
                 and node.escape_char() is None
@@ -156,6 +186,7 @@ class _StatementWriter:
         )
 
     def _compared(self, subject: Any, sign: str, constants: list[Any]) -> str:
+        """Translate the comparison of `subject` with `constants` by the operator `sign`."""
         column, values = self._column(subject), list(map(_value, constants))
         if not column or not values or None in values:
             return ""
@@ -170,9 +201,10 @@ class _StatementWriter:
                 if math.isfinite(2 * first)
                 else ""
             )
-        # equal bytes are equal in any collation, and use its index
+        # Equality needs no COLLATE, because identical strings are equal in every collation, and
+        # without it the database can use the column's index.
         if isinstance(first, str) and sign not in ("=", "IN"):
-            # encodings agree only on the order of these
+            # Databases with different encodings agree only on the order of ASCII characters.
             if sign[0] in "<>" and not first.isascii():
                 return ""
             column += f" COLLATE {self.table.database.bytewise}"
@@ -189,15 +221,18 @@ class _StatementWriter:
 
 
 def _value(expression: Any) -> Any:
-    """Return a constant that databases read as it is meant, else None."""
+    """Return the value of `expression` if it is a literal that is safe to pass on, else None."""
     if expression.variant_name() != "Literal":
         return None
     try:
         value = expression.python_value().as_py()
-    except (ValueError, OverflowError):  # a date that Python doesn't have
+    # The date is outside the range that Python supports.
+    except (ValueError, OverflowError):
         return None
     if isinstance(value, datetime.date):
-        return value if 1 < value.year < 9999 else None  # these stand for infinity
+        # The years 1 and 9999 represent PostgreSQL's infinite dates, so they can't be compared
+        # there.
+        return value if 1 < value.year < 9999 else None
     return (
         value if isinstance(value, int | float | Decimal | str) and "\0" not in str(value) else None
     )

@@ -1,5 +1,7 @@
-"""A table of a SQLite file. Any value can stand in any column, so types follow from all the
-rows.
+"""Reads a table of a SQLite file for a SQL query.
+
+SQLite allows a value of any type in any column, whatever the column's declaration says. The Arrow
+type of each column is therefore chosen by examining the values in all rows.
 """
 
 from __future__ import annotations
@@ -21,20 +23,25 @@ from grid.data.sql.text import quoted
 
 BATCH_ROWS = 16384
 _CLASSES = {"blob": "binary", "text": "string", "real": "double", "integer": "int64"}
-"""SQLite's storage classes with their Arrow types. Each holds the values of the later ones."""
+"""The Arrow type for each of SQLite's storage classes. Each can hold the values of the later
+ones.
+"""
 _SAMPLES = {"binary": "x'00'", "string": "'a'", "double": "0.5"}
 
 
 @dataclass(frozen=True)
 class Sqlite:
-    """See `databases.Database`."""
+    """A table of a SQLite file. `databases.Database` documents the methods."""
 
     file: grid.File
     log: grid.File | None
-    """Its write-ahead log, with the latest rows."""
+    """The database's write-ahead log, if it has one. The log may hold the most recent rows."""
     table: str
-    """If it is empty: the file's only table, or that called `alias`."""
+    """The table's name. If it is empty, we read the file's only table, or else the table
+    `alias`.
+    """
     alias: str
+    """The name by which the user's query refers to this table."""
     bytewise = "BINARY"
 
     def __str__(self) -> str:
@@ -44,10 +51,11 @@ class Sqlite:
         from adbc_driver_sqlite import dbapi
 
         path, mode = os.path.abspath(self.file), "immutable=1"
-        # the user's own file, which may be in use
+        # This is the user's original file and not a copy, so another program may be writing to it.
         if not current().setup.code and not isinstance(self.file, StoredFile):
             mode = "mode=ro"
         elif self.log is not None:
+            # SQLite needs write access to apply the log, so open a private copy of both files.
             path, mode = str(shutil.copyfile(path, grid.scratch("copy.db"))), "mode=rw"
             shutil.copyfile(self.log, path + "-wal")
         return dbapi.connect(f"file:{urllib.parse.quote(path)}?{mode}")
@@ -91,8 +99,8 @@ class Sqlite:
         return "'" + value.replace("'", "''") + "'"
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
-        # The driver takes the types from the first rows, which may all be null: a row of samples
-        # leads.
+        # The driver infers types from the first rows, which may all be null. We therefore put a row
+        # of sample values first, and drop that row from the first batch.
         samples = ", ".join(_SAMPLES.get(str(kind), "0") for kind in statement.schema.types)
         cursor.adbc_statement.set_options(**{"adbc.sqlite.query.batch_rows": str(BATCH_ROWS)})
         cursor.execute(f"SELECT {samples} UNION ALL SELECT * FROM ({statement.text})")
@@ -101,6 +109,10 @@ class Sqlite:
 
 
 def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
+    """Return the Arrow type and SQL expressions for the column `name`.
+
+    `declared` is the column's declared type, and `held` lists the storage classes of its values.
+    """
     import pyarrow as pa
 
     hints = {
@@ -111,10 +123,11 @@ def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
     }
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared)), "")
     widest, *others = [kind for kind in _CLASSES if kind in held] or [affinity or "text"]
-    # DECIMAL(10,2) keeps 3.00 as an integer
+    # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
     if (widest, affinity) == ("integer", "real") and "," in declared:
         widest, others = "real", ["integer"]
-    # Beside a column that isn't declared as text, SQLite takes '10' for a number.
+    # Cast mixed values to one type. Also cast text in a column that isn't declared as text, because
+    # SQLite would treat '10' as a number when comparing it with that column.
     value = f"CAST({name} AS {widest})" if others or widest == "text" != affinity else name
     return Column(
         pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else ""

@@ -1,7 +1,10 @@
-"""Named queries: one JSON file each in `grid://views/`, or in the home of a machine that is on no
-grid.
+"""Stores and looks up views, which are the named queries that the command `grid view` defines.
 
-A view knows only its own tables and other views, which are looked up each time it is used.
+Each view is a JSON file in `grid://views/`. A machine that belongs to no grid keeps these files in
+its peergrid home folder instead.
+
+A view's query can use only the tables that were given in its definition, and other views. Those
+other views are looked up each time the view is used.
 """
 
 from __future__ import annotations
@@ -25,28 +28,34 @@ NAME = re.compile(r"[^\W\d]\w{0,99}")
 
 
 class View(msgspec.Struct, frozen=True):
-    """A query, and the places of each of its tables."""
+    """A view's query, and the paths or URLs of each table that the query uses."""
 
     query: str
     tables: dict[str, list[str]] = {}
     copies: str = ""
-    """The folder in grid:// with copies of local files, which goes when the view does."""
+    """The `grid://` folder with copies of the view's local files. It is removed with the view."""
 
     @property
     def uses(self) -> list[str]:
-        """The names in its query that can only be those of views."""
+        """The table names in the query that are not in `tables`, and so must refer to other
+        views.
+        """
         return named(self.query, self.tables)
 
 
 def named(query: str, tables: Iterable[str]) -> list[str]:
-    """Return the names of tables that a query uses without their being given, in lower case."""
+    """Return the lower-case names in `query` that may refer to views.
+
+    These are the names that the query uses as tables, except for those in `tables`.
+    """
     given = {name.lower() for name in tables}
     return [name for name in text.table_names(query) if name not in given and NAME.fullmatch(name)]
 
 
 def kinds(query: str, tables: Iterable[str]) -> set[str]:
-    """Return the kinds of places that a query reads through views. Raises as `Views.closure`
-    does.
+    """Return the kinds of table, such as "files" or "delta", that `query` reads through views.
+
+    Raises the same exceptions as `Views.closure`.
     """
     used = Views().closure(named(query, tables)).values()
     return {
@@ -55,6 +64,9 @@ def kinds(query: str, tables: Iterable[str]) -> set[str]:
 
 
 def _read_signed(name: str) -> bytes:
+    """Read a view's file from the grid. Raises SqlError unless a member that may submit signed
+    it.
+    """
     url = f"{FOLDER}/{name}.json"
     info = fs.stat(url)
     if not info.signed:
@@ -68,20 +80,22 @@ def _read_signed(name: str) -> bytes:
 
 
 class Views:
-    """The views that this machine sees. Methods raise OSError, and NoPeer if its peer is
-    stopped.
+    """The collection of views that this machine can use.
+
+    On a grid, the methods raise NoPeer if this machine's peer is not running. They may also raise
+    OSError.
     """
 
     def __init__(self, home: str = "") -> None:
-        """home: of the peer that runs this process, if one does."""
+        """Find the views. In a process that a peer started, `home` is that peer's home folder."""
         path = home_folder(home)
         self.folder: Path | None = (
             None if home or (path / "membership").exists() else path / "views"
         )
-        """None on a grid."""
+        """The local folder that holds the views, or None if they are in `grid://`."""
 
     def names(self) -> list[str]:
-        """Return all names, sorted."""
+        """Return the names of all views, sorted."""
         with contextlib.suppress(FileNotFoundError):
             files = (
                 os.listdir(self.folder)
@@ -97,8 +111,9 @@ class Views:
         return []
 
     def get(self, name: str) -> View | None:
-        """Return a view, if there is one of this name. Raises SqlError if it is damaged or not
-        signed.
+        """Return the view `name`, or None if it doesn't exist.
+
+        Raises SqlError if the view's file is damaged, or if it is on the grid and not signed.
         """
         try:
             data = (
@@ -113,7 +128,7 @@ class Views:
             ) from None
 
     def put(self, name: str, view: View) -> None:
-        """Create or replace a view, in one step."""
+        """Create or replace a view atomically."""
         if self.folder is None:
             fs.write_bytes(f"{FOLDER}/{name}.json", msgspec.json.encode(view))
             return
@@ -130,8 +145,11 @@ class Views:
             (self.folder / f"{name}.json").unlink()
 
     def closure(self, names: Iterable[str], within: tuple[str, ...] = ()) -> dict[str, View]:
-        """Return those of these views that exist, each after all that it uses. Raises SqlError for
-        a cycle.
+        """Return the views in `names` and all views that they use, with each after those that it
+        uses.
+
+        Names that are not views are skipped. `within` names the views that are being defined, which
+        none of these may use. Raises SqlError if a view uses itself, directly or indirectly.
         """
         found: dict[str, View] = {}
 
