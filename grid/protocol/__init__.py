@@ -1,7 +1,22 @@
-"""The messages between peers, and the rules for believing them. It does no I/O.
+"""The messages that peers send each other, and the checks that a peer makes before it trusts one.
 
-Start with `job.py` (a job's signed description), `messages.py` (all messages) and `signed.py` (what
-proves that a task belongs to a job). `announcements.py` and `job_board.py` say which peer leads
-which job; `codec.py` is how everything is encoded, and `limits.py` has the bounds that peers hold
-each other to.
+A peer is the daemon that runs on each machine. A job is a submitted script, and its leader is the
+peer that runs the script and hands out its tasks. This package does no I/O. Read the first three
+files first:
+
+- `job.py` defines a job's signed description (its spec), its states and its outcome.
+- `messages.py` defines every message between peers.
+- `signed.py` defines the signed statements with which tasks are handed out and reported.
+- `grant_chain.py` proves that a peer received its tasks, directly or indirectly, from a leader.
+- `branches.py` proves who leads a job, and chooses between two histories of one job.
+- `lineage.py` proves that a peer was chosen to store a copy of a job's log.
+- `gossip/` checks and stores the announcements by which peers learn of jobs.
+- `policy.py` decides whether a peer may run a job.
+- `evidence.py` proves that a peer has returned a wrong result.
+- `sealing.py` encrypts a job's environment variables.
+- `answers.py` validates another peer's JSON answers about jobs.
+- `listing.py` defines the format of long lists of output files.
+- `transcript.py` hashes the output that a user has already seen.
+- `features.py` names the optional parts of the protocol, and `updates.py` finds outdated machines.
+- `codec.py`, `errors.py` and `limits.py` hold the encoding, the exceptions and the limits.
 """

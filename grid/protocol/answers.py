@@ -1,9 +1,12 @@
-"""What another peer's answers about jobs must look like before anything is made of them.
+"""Validates the JSON with which another peer answers a question about a job.
 
-They are JSON objects for programs (`grid.scheduler.summary` makes them), keys are only ever added:
-what is named here is what this version reads. What a peer says may be wrong; what it can't do is
-surprise who asked. So each key that a command reads has its type here, and all others hold only
-what can be passed on and printed.
+A command such as `grid show` may concern a job on another machine. This machine's peer then sends
+that machine an `Ask` message, and passes the answer through `read` before using it. The answers are
+built by `grid.scheduler.summary`, among others.
+
+A faulty or hostile peer can give false information, but it must not be able to crash the command.
+So every key that a command reads has its type declared here. Later releases may add keys, so
+unknown keys are allowed, provided that their values can be re-encoded and printed.
 """
 
 from __future__ import annotations
@@ -22,18 +25,23 @@ Hex = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{2})*\Z", max_length=128)]
 Hash = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Leadership = Annotated[str, msgspec.Meta(pattern=r"^(([0-9a-f]{2})+:[0-9]+)?\Z", max_length=128)]
 NAME_CHARS_MAX: Final = 255
-"""Of a job or its owner, as of a file. Tables are as wide as their longest name."""
+"""The longest name of a job or its owner, which is the usual limit for a file name. A limit is
+needed because a printed table is as wide as its longest name.
+"""
 Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 VALUES_MAX: Final = 1_000_000
-"""In one answer: those of 100,000 stages. Three bytes of JSON may take eighty of memory."""
+"""The most JSON values in one answer, which is enough for a job with 100,000 stages. A limit is
+needed because three bytes of JSON may take eighty bytes of memory.
+"""
 DEPTH_MAX: Final = 8
+"""The deepest nesting of lists and objects in an answer."""
 ROW_BYTES_MAX: Final = 8 << 10
-"""A usual row has 500."""
+"""The largest size of one row of `grid jobs` as JSON. A typical row has 500 bytes."""
 
 
 class Stage(TypedDict):
-    """One stage of a job."""
+    """The progress of one stage of a job, such as the tasks of one `grid.map`."""
 
     index: Count
     name: str
@@ -44,7 +52,7 @@ class Stage(TypedDict):
 
 
 class Verified(TypedDict, total=False):
-    """What `--verify` has found: see docs/use/verification.md."""
+    """The statistics of a job that runs with `--verify`. See docs/use/verification.md."""
 
     mode: Annotated[str, msgspec.Meta(max_length=32)]
     checked: Count
@@ -57,7 +65,7 @@ class Verified(TypedDict, total=False):
 
 
 class Row(TypedDict):
-    """A line of `grid jobs`."""
+    """One row of the table that `grid jobs` prints."""
 
     id: Hash
     name: Name
@@ -79,13 +87,13 @@ class Row(TypedDict):
 
 
 class Tally(TypedDict):
-    """What one peer did of a job."""
+    """The number of a job's tasks that one peer has finished."""
 
     done: Count
 
 
 class Shown(TypedDict, total=False):
-    """A job, as `grid show` has it."""
+    """The details of a job that `grid show` prints."""
 
     id: Hex
     state: str
@@ -107,7 +115,7 @@ class Shown(TypedDict, total=False):
 
 
 class Error(TypedDict):
-    """Why a job failed."""
+    """The reason why a job failed."""
 
     code: str
     message: str
@@ -115,7 +123,7 @@ class Error(TypedDict):
 
 
 class Ending(TypedDict):
-    """An outcome."""
+    """The final state of a job, and the exit status of its script."""
 
     state: str
     exit_code: int | None
@@ -124,7 +132,11 @@ class Ending(TypedDict):
 
 
 class Poll(TypedDict):
-    """What is new of a job; the answer's body has the bytes, in this order."""
+    """A job's progress and new output since the previous poll.
+
+    The output itself is in the answer's body: first stdout, then stderr, then the lines that tasks
+    printed.
+    """
 
     state: str
     version: Position
@@ -142,7 +154,9 @@ class Poll(TypedDict):
 
 
 class File(TypedDict):
-    """One that a job left."""
+    """An output file of a job. It starts at byte `start` of a stored file of `whole` bytes, whose
+    hash is `blob`.
+    """
 
     name: str
     size: Count
@@ -154,20 +168,20 @@ class File(TypedDict):
 
 
 class State(TypedDict):
-    """How a job stands after it was cancelled."""
+    """The state of a job after a request to cancel it."""
 
     state: str
 
 
 class Reason(TypedDict, total=False):
-    """Why some tasks wait."""
+    """One reason why some of a job's tasks are waiting."""
 
     code: str
     text: str
 
 
 class Reasons(TypedDict):
-    """Why tasks wait."""
+    """All the reasons that `grid explain` prints for a job."""
 
     reasons: list[Reason]
 
@@ -188,7 +202,11 @@ _SHAPES: Final[dict[str, Any]] = {
 
 
 def read(method: str, data: bytes) -> Any:
-    """Return the JSON that answers `method`. Raises CodecError unless it has the right shape."""
+    """Parse and return the answer to the question `method`.
+
+    Raises CodecError if the answer has the wrong shape. Invalid rows in a list of jobs are dropped
+    instead, so that one bad row does not hide the others.
+    """
     if sum(map(data.count, b",[{")) > VALUES_MAX:
         raise CodecError(f"the answer to {method!r} is too large")
     try:
@@ -203,7 +221,7 @@ def read(method: str, data: bytes) -> Any:
 
 
 def is_row(row: Any) -> bool:
-    """Return whether this can be a line of `grid jobs`. One that can't costs no other its place."""
+    """Return whether `row` is a valid row of `grid jobs`."""
     try:
         msgspec.convert(row, Row)
     except (ValueError, msgspec.MsgspecError):
@@ -212,12 +230,10 @@ def is_row(row: Any) -> bool:
 
 
 def _check_plain(value: Any, depth: int = 0) -> None:
-    """Raise ValueError for what Python reads as JSON, but msgpack or other readers of JSON can't
-    take.
-    """
+    """Raise ValueError for values that Python parses, but msgpack or other JSON parsers reject."""
     if isinstance(value, list | dict):
         if depth >= DEPTH_MAX:
-            raise ValueError("it is nested too deeply")
+            raise ValueError(f"it is nested too deeply (more than {DEPTH_MAX} levels)")
         for each in value.values() if isinstance(value, dict) else value:
             _check_plain(each, depth + 1)
     elif (isinstance(value, int) and value.bit_length() > 63) or (

@@ -1,10 +1,31 @@
-"""Who may lead a job, for peers that hold no replica of it.
+"""Proves who leads a job, and chooses between two histories of the same job.
 
-A *branch* is one history of a job's log. The root branch has no name. Survivors that lost their
-majority open another one, which knows its ancestors. It is named by what it is based on: of two,
-the one that has more of their parent's log has the lower name. Epochs compare only within a branch.
-A *leader proof* is the signatures of a majority of a branch's voters for one leader in one epoch.
-Only signatures and counts are checked here, never a claim.
+A job's events are recorded in a log, which several peers (the voters) replicate with Raft. They
+elect one of them to lead the job for an epoch, which is a Raft term.
+
+**The problem.** Raft stops when it loses its majority, but users expect a job to continue on the
+machines that remain. The survivors therefore start a new Raft group from a copy of the log. The
+missing machines may only be cut off, so a job can have several histories and several leaders at
+once. Every peer, even one without a copy of the log, must be able to tell which leader to follow.
+
+**The approach.** Each history is called a branch. The original history is the root branch, whose
+name is empty. Every other branch records its ancestors and the points at which it left them. Epochs
+can be compared only within one branch. Two mechanisms build on this:
+
+- A leader proof holds the signatures of a majority of a branch's voters for one leader and epoch.
+  `check_leader_proof` verifies and counts the signatures. It cannot tell whether the listed voters
+  are the real ones, so `grid.peer.jobs.leader_check` also asks the voters that it knows.
+- A leader regularly announces its job to all peers, and numbers the announcements with a rising
+  version. `wins` decides which of two announcements a peer keeps.
+
+**The invariant.** `wins(a, b)` and `wins(b, a)` are never both true, and the result depends only on
+the two announcements. Peers that compare the same two histories thus choose the same one.
+
+**An example.** A job has the voters A to E, and its latest announcement has epoch 1 and version 7.
+A network fault separates D and E from the others, so they open a branch based on (1, 7). If A, B
+and C have in fact continued, they later announce (1, 8). That shows that the root still has a
+majority, so the root wins when the network recovers. If they were switched off instead, the root's
+latest announcement is still (1, 7), and the branch wins.
 """
 
 from __future__ import annotations
@@ -21,47 +42,66 @@ from grid.protocol.errors import RefusedError
 
 ENDORSEMENT_DOMAIN: Final = "grid/epoch/1"
 VOTERS_MAX: Final = 32
-"""Of one group, as in the consensus core."""
+"""The most voters that one Raft group may have. The Raft implementation has the same limit."""
 DEPTH_MAX: Final = 16
-"""Branches of branches: each costs a majority lost at once."""
+"""The most ancestors that a branch may have. Each one means that the job lost its majority once."""
 END_MAX: Final = (1 << 32) - 1
-"""Of a term and an index in a branch's name."""
+"""The largest Raft term or log index that fits into a branch's name."""
 RANK_BYTES: Final = 8
-"""Of a branch's name: they say how much of the parent's log it has."""
+"""The length of the prefix of a branch's name that encodes how much of its parent's log it has."""
 
 
 class Branch(msgspec.Struct, array_like=True, frozen=True):
-    """name b"": the root. base_epoch, base_version: the newest announcement of the parent that was
-    known when it was opened. bases: of the parent's ancestors, root first, when the branches after
-    them were opened. shown: the place in its path of the last branch that was confirmed, itself or
-    an ancestor.
-    """
+    """The identity of one history of a job's log. `Branch()` is the root."""
 
     name: bytes = b""
-    ancestors: tuple[bytes, ...] = ()  # the root's b"" first
+    """The branch's name, which is empty for the root. Of two branches with the same parent, the one
+    that copied more of the parent's log has the lower name.
+    """
+    ancestors: tuple[bytes, ...] = ()
+    """The names of the branch's ancestors, from the root to the parent."""
     base_epoch: int = 0
+    """The epoch of the parent's newest announcement that was known when this branch was opened."""
     base_version: int = 0
+    """The version of the announcement that `base_epoch` refers to."""
     bases: tuple[tuple[int, int], ...] = ()
+    """The (epoch, version) at which this history left each ancestor other than the parent. The root
+    comes first.
+    """
     shown: int = 0
+    """The index in `path(branch)` of the last confirmed branch, which is this branch or an
+    ancestor. A job's output is shown to users only once its branch has been confirmed.
+    """
 
     def base(self, ancestor: bytes) -> tuple[int, int]:
-        """Return (epoch, version) at which the history left this ancestor. Raises ValueError."""
+        """Return the (epoch, version) at which this history left the branch named `ancestor`.
+
+        Raises ValueError if that branch is not an ancestor.
+        """
         bases = (*self.bases, (self.base_epoch, self.base_version))
         at = self.ancestors.index(ancestor)
-        # who sent it may have left some out
+        # The branch may come from another peer, so `bases` may be incomplete.
         return bases[at] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
-        """Return whether this history left an ancestor's before this entry of its log."""
+        """Return whether this history left `ancestor` before that branch's log entry (term,
+        index).
+        """
         names = (*self.ancestors, self.name)
-        return ancestor in self.ancestors and names[names.index(ancestor) + 1][:RANK_BYTES] > _rank(
-            term, index
-        )
+        if ancestor not in self.ancestors:
+            return False
+        child = names[names.index(ancestor) + 1]
+        return child[:RANK_BYTES] > _rank(term, index)
 
     def child(
         self, last_term: int, last_index: int, state: bytes, opener: bytes, epoch: int, version: int
     ) -> Branch:
-        """Return the branch that `opener` opens here. Raises RefusedError when it is too deep."""
+        """Return the new branch that the peer `opener` starts from its copy of this branch's log.
+
+        `last_term` and `last_index` identify the last entry of the copy, and `state` is the job's
+        encoded state. `epoch` and `version` are those of this branch's newest known announcement.
+        Raises RefusedError if this branch already has `DEPTH_MAX` ancestors.
+        """
         if len(self.ancestors) >= DEPTH_MAX:
             raise RefusedError("the job lost its majority too often")
         digest = blake3(
@@ -73,19 +113,25 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
 
 
 def _rank(term: int, index: int) -> bytes:
-    """Return how the name of a branch begins that is based on a log with this end."""
+    """Return the name prefix of a branch that is based on a log ending at (term, index).
+
+    The numbers are inverted, so that a more up-to-date log gives a lower name.
+    """
     return b"".join((END_MAX - min(end, END_MAX)).to_bytes(4, "big") for end in (term, index))
 
 
 class Endorsement(msgspec.Struct, array_like=True, frozen=True):
-    """One voter's signature over (job, branch, epoch, leader)."""
+    """A voter's public key, and its signature over (job, branch, epoch, leader)."""
 
     key: bytes
     signature: bytes
 
 
 class LeaderProof(msgspec.Struct, array_like=True, frozen=True):
-    """A branch's voters and those who endorsed the leader; empty in epoch 1 of the root."""
+    """The ids of a branch's voters, and the endorsements that they gave to its leader.
+
+    The proof is empty in epoch 1 of the root branch, because the job's submitter leads that epoch.
+    """
 
     voters: tuple[bytes, ...] = ()
     endorsements: tuple[Endorsement, ...] = ()
@@ -96,7 +142,7 @@ def _statement(job: bytes, branch: bytes, epoch: int, leader: bytes) -> bytes:
 
 
 def endorse(job: bytes, branch: bytes, epoch: int, leader: PeerId, voter: Identity) -> Endorsement:
-    """A voter's word for the leader it follows in this epoch."""
+    """Return `voter`'s signed statement that `leader` leads this epoch of the branch."""
     return Endorsement(
         voter.public, voter.sign(ENDORSEMENT_DOMAIN, _statement(job, branch, epoch, leader))
     )
@@ -105,7 +151,7 @@ def endorse(job: bytes, branch: bytes, epoch: int, leader: PeerId, voter: Identi
 def check_endorsement(
     endorsement: Endorsement, job: bytes, branch: bytes, epoch: int, leader: PeerId
 ) -> PeerId:
-    """Whose word for the leader it is. Raises BadSignature."""
+    """Verify an endorsement, and return the id of the peer that signed it. Raises BadSignature."""
     verify(
         endorsement.key,
         ENDORSEMENT_DOMAIN,
@@ -123,23 +169,28 @@ def check_leader_proof(
     leader: PeerId,
     known: Iterable[bytes],
 ) -> None:
-    """Raises RefusedError, BadSignature unless a majority of the voters endorsed the leader, one
-    that is `known` among them.
+    """Raise RefusedError or BadSignature unless a majority of the voters endorsed `leader`.
 
-    known: peers that the spec, or an earlier leader proof that was accepted, names as the job's
-    replicas.
+    Anyone can invent a list of voters, so at least one endorsement must come from a peer in
+    `known`. Those are the peers that the job's signed description, or a previously accepted proof,
+    names as voters.
     """
     voters = set(proof.voters)
     if not voters or len(proof.voters) > VOTERS_MAX or len(proof.endorsements) > VOTERS_MAX:
-        raise RefusedError("a leader proof without voters, or with too many")
+        raise RefusedError(
+            f"a leader proof without voters, or with too many: {len(proof.voters)} voters and "
+            f"{len(proof.endorsements)} endorsements (at most {VOTERS_MAX} of each)"
+        )
     if leader not in voters:
-        raise RefusedError("the leader is no voter of its own leader proof")
+        raise RefusedError(f"the leader {leader.hex()[:8]} is no voter of its own leader proof")
     known = frozenset(known)
     endorsed: set[bytes] = set()
     for endorsement in proof.endorsements:
         voter = peer_id(endorsement.key)
         if voter not in voters or voter in endorsed:
-            raise RefusedError("an endorsement by nobody, or twice by one")
+            raise RefusedError(
+                f"an endorsement by nobody in the list of voters, or twice by one: {voter.hex()[:8]}"
+            )
         verify(
             endorsement.key,
             ENDORSEMENT_DOMAIN,
@@ -155,20 +206,26 @@ def check_leader_proof(
         raise RefusedError("nobody who is known to hold the job endorses the leader")
 
 
-# ---- where two histories of a job meet ----
+# ---- choosing between two histories of a job ----
 
 Standing: TypeAlias = tuple[Branch, int, int, bool]
-"""How a job stands: branch, epoch, version, and whether it is over."""
+"""The parts of a job's announcement that `wins` compares: the branch, the epoch, the version, and
+whether the job has ended.
+"""
 
 
 def wins(a: Standing, b: Standing) -> bool:
-    """Return whether `a` replaces `b` where two histories of a job meet.
+    """Return whether the announcement `a` should replace the announcement `b` of the same job.
 
-    An outcome beats none, whoever has it: users have seen it, and going on could only contradict
-    it. Within a branch the higher (epoch, version) wins. Of a branch and its ancestor, the ancestor
-    wins if both are over, or if its announcement is newer than what the branch was opened from,
-    which proves a majority. See `precedes` for unrelated branches. It is never true both
-    ways, and nothing replaces its own outcome.
+    The first rule that applies decides:
+
+    1. A job that has ended wins over one that is running. Users may have seen the outcome, and
+       continuing could only contradict it.
+    2. Within one branch, the higher (epoch, version) wins, but an outcome is never replaced.
+    3. Between a branch and its ancestor, the ancestor wins if both have ended. It also wins if its
+       announcement is newer than the one that the branch is based on, because that shows that it
+       still had a majority. Otherwise the branch wins.
+    4. Between any other two branches, `precedes` decides.
     """
     branch_a, *order_a, final_a = a
     branch_b, *order_b, final_b = b
@@ -189,10 +246,11 @@ def _parent_wins(parent: Standing, child: Branch) -> bool:
 
 
 def precedes(a: Branch, b: Branch) -> bool:
-    """Return whether `a` goes on where two branches meet of which neither comes from the other.
+    """Return whether `a` wins over `b`, where neither branch is an ancestor of the other.
 
-    It does if only its output has been shown since their histories parted; else the lower name
-    there decides, which is that of the branch with more of their parent's log.
+    If only one of them has shown output to users since the two diverged, that one wins. Otherwise
+    the names at the point of divergence are compared. The lower name wins, which belongs to the
+    branch that copied more of the common ancestor's log.
     """
     path_a, path_b = path(a), path(b)
     parted = next(
@@ -203,5 +261,5 @@ def precedes(a: Branch, b: Branch) -> bool:
 
 
 def path(branch: Branch) -> tuple[bytes, ...]:
-    """Return the names of a branch's ancestors and its own."""
+    """Return the names of a branch's ancestors, from the root on, followed by its own name."""
     return (*branch.ancestors, branch.name)

@@ -1,4 +1,7 @@
-"""Errors of the job layer: a stable code for programs, one line for people, perhaps a hint."""
+"""The exceptions that the peer (each machine's daemon) raises while it works on jobs.
+
+Each has a stable code for programs, a one-line message for people, and sometimes a hint.
+"""
 
 from grid.ipc.errors import CodedError
 
@@ -10,57 +13,59 @@ class PeerError(CodedError):
 
 
 class RefusedError(PeerError):
-    """A message broke a rule, or names something its sender may not touch. Nothing changed."""
+    """A message broke a rule, or its sender lacked permission. The message had no effect."""
 
     code = "refused"
 
 
 class BlobLostError(PeerError):
-    """A blob can't be had now: no peer that answers holds it, or there is no room for it."""
+    """A blob (a file named by its hash) is unavailable.
+
+    Either no reachable peer has the blob, or this machine has no room for it.
+    """
 
     code = "blob_lost"
 
 
 class FencedError(RefusedError):
-    """The message belongs to an epoch that is over, or to a peer that does not lead it."""
+    """A message comes from an outdated term of leadership, or from a peer that is not the
+    leader.
+    """
 
     code = "fenced"
 
 
 class NotLeadingError(PeerError):
-    """This peer does not lead the job's log any more; a proposed event may still be committed."""
+    """This peer has stopped leading the job. An event that it proposed may still be committed."""
 
     code = "not-leader"
 
 
 class IllegalTransitionError(PeerError):
-    """A job or stage was asked to go where its state table has no way."""
+    """A job or stage was asked to change to a state that cannot follow its current state."""
 
     code = "illegal_transition"
 
 
 def cause_of(error: BaseException) -> BaseException:
-    """Return the first error inside the groups that nurseries made of it."""
+    """Return the first exception inside nested exception groups, which trio's nurseries raise."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
 def in_one_line(error: BaseException) -> str:
-    """Return what people are told of an error; for unexpected ones that includes the type."""
+    """Return a one-line description of an error for users.
+
+    The exception's type is included, unless it is an OSError or one of this project's exceptions.
+    """
     cause = cause_of(error)
     text = " ".join(str(cause).split())
     if isinstance(cause, OSError):
-        return (
-            f"{cause.strerror}: {cause.filename}"
-            if cause.strerror and cause.filename
-            else cause.strerror or text
-        )
+        if cause.strerror and cause.filename:
+            return f"{cause.strerror}: {cause.filename}"
+        return cause.strerror or text
+    if not text:
+        return type(cause).__name__
     is_ours = type(cause).__module__.startswith(("grid.", "dht."))
-    return (
-        text
-        if is_ours and text
-        else f"{type(cause).__name__}: {text}"
-        if text
-        else type(cause).__name__
-    )
+    return text if is_ours else f"{type(cause).__name__}: {text}"

@@ -1,8 +1,14 @@
-"""Signed words on results: a peer's receipt for its own, and the evidence that one of them was
-wrong.
+"""Defines and checks the proof that a peer has returned a wrong result.
 
-Evidence holds only if the accused has signed another hash for the same task, function and arguments
-than its judge and a further witness have. It has hashes alone, no results. No I/O.
+In a job submitted with `--verify`, several peers run the same task, and each signs a receipt with
+the hash of its result. If one result is wrong, the job's leader acts as the judge: it signs a
+verdict and sends it to other peers, which then keep the accused peer out of that owner's jobs for a
+day.
+
+A verdict is valid only if it holds receipts from three different peers for the same task, function
+and arguments. The judge and a witness must agree, and the accused must differ. Nobody can therefore
+be accused without having signed the disputed result. A verdict holds only hashes, so it does not
+reveal any result.
 """
 
 from __future__ import annotations
@@ -22,16 +28,25 @@ from grid.protocol.signed import Signed, open_signed
 RECEIPT_DOMAIN: Final = "grid/receipt/1"
 VERDICT_DOMAIN: Final = "grid/verdict/1"
 HASH_BYTES: Final = 16
-"""Of a result's BLAKE3. A liar needs a second preimage of an honest result, not a collision."""
+"""The number of bytes of a result's BLAKE3 hash that a receipt keeps. This is enough because a
+cheating peer would need a second preimage of an honest result, not just a collision.
+"""
 VERDICT_BYTES_MAX: Final = 32 << 10
-"""Room for three receipts of the largest size."""
+"""The largest size of a verdict, which leaves room for three receipts of the largest size."""
 QUARANTINE_S: Final = 86_400
-"""A machine may have been mended by then. What lasts is `grid revoke`."""
+"""The time for which an accused peer is excluded. A faulty machine may have been repaired by then.
+To exclude a machine permanently, use `grid revoke`.
+"""
 CLOCK_SKEW_S_MAX: Final = 3600
+"""The furthest that a verdict's time may lie in the future, since machines' clocks differ."""
 
 
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
-    """Its signer's results of the tasks from `lo` on have these hashes, one after the other."""
+    """A peer's signed statement of the results that it computed for consecutive tasks.
+
+    `function` and `segment` identify the tasks' function and arguments. `hashes` holds `HASH_BYTES`
+    bytes for each result, starting with the task numbered `lo`.
+    """
 
     job: codec.Bytes32
     stage: int
@@ -42,8 +57,10 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Verdict(msgspec.Struct, array_like=True, frozen=True):
-    """Receipts that cover `task`: the accused's, the judge's, and another witness's. at_s: unix
-    time.
+    """A judge's signed statement that a peer's result for the task numbered `task` is wrong.
+
+    `receipts` holds the receipts of the accused, the judge and the witness, in that order. `at_s`
+    is the Unix time of the verdict.
     """
 
     task: int
@@ -52,8 +69,10 @@ class Verdict(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Finding(NamedTuple):
-    """What evidence shows. owner: the judge's, whose jobs shun the peer until `until_s` (unix
-    time).
+    """The conclusion from a valid verdict: `peer` returned a wrong result in `job`.
+
+    `owner` is the user who owns the judge's machine. That user's jobs avoid the peer until the Unix
+    time `until_s`.
     """
 
     peer: PeerId
@@ -65,15 +84,21 @@ class Finding(NamedTuple):
 def check_evidence(
     evidence: Evidence, check: Callable[[Chain], Certificate], now_s: float
 ) -> Finding:
-    """Return what it shows. Raises RefusedError, BadSignature, CodecError, and what `check`
-    raises.
+    """Verify a verdict and its receipts, and return the conclusion.
+
+    `check` verifies the judge's certificate chain, and its exceptions propagate. Raises
+    RefusedError, BadSignature or CodecError if the evidence is invalid or has expired.
     """
     if len(evidence.verdict.payload) > VERDICT_BYTES_MAX:
-        raise RefusedError("a verdict beyond measure")
+        raise RefusedError(
+            f"a verdict has {len(evidence.verdict.payload)} bytes (at most {VERDICT_BYTES_MAX})"
+        )
     certificate = check(evidence.chain)
     judge, verdict = open_signed(evidence.verdict, VERDICT_DOMAIN, Verdict)
     if not now_s - QUARANTINE_S < verdict.at_s < now_s + CLOCK_SKEW_S_MAX:
-        raise RefusedError("a verdict that has run out, or is from the future")
+        raise RefusedError(
+            f"a verdict dated {verdict.at_s} has run out, or is from the future, at {now_s:.0f}"
+        )
     peers, receipts = zip(
         *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
     )
@@ -90,5 +115,5 @@ def check_evidence(
 def _hash_of(receipt: Receipt, task: int) -> bytes:
     at = (task - receipt.lo) * HASH_BYTES
     if not 0 <= at <= len(receipt.hashes) - HASH_BYTES:
-        raise RefusedError("a receipt for other tasks")
+        raise RefusedError(f"a receipt for other tasks: it starts at {receipt.lo} and lacks {task}")
     return receipt.hashes[at : at + HASH_BYTES]

@@ -1,9 +1,9 @@
-"""The optional parts of the protocol that this release understands.
+"""Names the optional parts of the protocol between peers that this release understands.
 
-Machines of one grid are upgraded at different times. Each peer therefore lists its features in its
-hello (`Hello.features`), and a message that belongs to a feature is sent only to peers that list
-it. A release that predates the list ignores the field and is read as having no features. Names that
-a peer doesn't know are ignored, so adding a feature takes only a name and a phrase here.
+The machines of a grid are upgraded at different times. Each peer therefore lists its features when
+it connects (in `Hello.features`), and a message that belongs to a feature is sent only to peers
+that list it. A release that predates the list ignores the field, and counts as having no features.
+Peers ignore names that they don't know, so adding a feature takes only a name and a phrase here.
 """
 
 from typing import Annotated, Final, TypeAlias
@@ -11,20 +11,24 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 PREPARE: Final = "prepare"
-"""The peer answers `Prepare`, and passes on a job that it leads but can't start."""
+"""The peer answers the message `Prepare`. If it leads a job that it cannot start, it hands the job
+to another peer.
+"""
 
 NEEDS: Final = "needs"
-"""The peer understands the message `Needs` and the event `Needed`
-(`grid.protocol.gossip.needs`).
+"""The peer understands the message `Needs` and the log event `Needed`, which list the features that
+a job uses. See `grid.protocol.gossip.needs`.
 """
 
 FORGET: Final = "forget"
-"""The peer answers the methods "forget" and "fetched" of `Ask`: see
-grid/peer/jobs/owner_requests.py.
+"""The peer answers `Ask` messages with the methods "forget" and "fetched". See
+`grid.peer.jobs.owner_requests`.
 """
 
 FORMAT_1: Final = "format-1"
-"""The peer reads the specs that the release 19180a6 signed (`JobSpec.from_earlier_layout`)."""
+"""The peer can read job descriptions that were signed by the first release, 19180a6. See
+`JobSpec.from_earlier_layout`.
+"""
 
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
@@ -32,14 +36,14 @@ ABILITIES: Final[dict[str, str]] = {
     NEEDS: "take part in jobs that use later features",
     FORMAT_1: "run jobs left by the first release",
 }
-"""Each feature of this release, with the words that complete "this machine can't ..." for
-people.
+"""Each feature of this release, with a phrase that completes "this machine can't ..." in
+messages.
 """
 
 SUPPORTED: Final = tuple(ABILITIES)
 
 NEEDS_MAX: Final = 64
-"""A job may need this many features, which is far more than there are."""
+"""The most features that one job may need. This is far more than exist."""
 Names: TypeAlias = Annotated[
     tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)
 ]

@@ -1,10 +1,27 @@
-"""Who was granted which tasks, and the chains of signed grants that prove it.
+"""Proves that a peer received its tasks, directly or indirectly, from a job's leader.
 
-Rules:
-- a chain begins with a grant by the leader of the epoch that the grant names;
-- any other grant passes on only what its signer was granted, with the arguments that a leader
-  named;
-- a grant outlasts its epoch, so that work which is under way survives a takeover. No I/O.
+The leader is the peer that runs a job's script. Other peers, called helpers, run its tasks. Tasks
+are numbered within a stage, such as one call of `grid.map`. They move from peer to peer in a grant,
+which is a list of task ranges signed by the giving peer.
+
+**The problem.** A helper may pass tasks on to another helper without asking the leader. The leader
+then gets results from a peer to which it never gave anything, and it must not accept them from just
+any peer. The receiving helper, in turn, must not run tasks that the giver has made up.
+
+**The approach.** A helper that passes tasks on also sends the grants through which it got them.
+Together these form a chain of signatures that leads back to a leader. The receiver checks the
+chain, and forwards it to the leader before it reports on the tasks.
+
+**The invariants.**
+
+- A chain starts with a grant from the leader of the epoch (term of leadership) named in that grant.
+- Every other grant passes on only tasks that its signer was granted, and only with arguments whose
+  hashes a leader has signed.
+- A grant stays valid after its epoch, so that work in progress survives a change of leader.
+
+**An example.** Leader L grants tasks [0, 100) to B, and B grants [50, 100) to C. C sends L the
+chain (L to B, B to C), after which L accepts C's results for [50, 100). Had B granted [50, 200), C
+would have refused the grant, because nothing shows that B ever held [100, 200).
 """
 
 from __future__ import annotations
@@ -22,45 +39,54 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 
 LINKS_MAX: Final = 128
-"""Grants in a chain: 10 ms to verify. Each steal halves a range, so few have more than ten."""
+"""The most grants in one chain. Verifying that many takes 10 ms. Each transfer halves a range, so
+few chains have more than ten.
+"""
 CHAIN_BYTES_MAX: Final = 128 << 10
-"""Tasks with a longer chain are not passed on: it has to fit into a message beside their
-arguments.
+"""The largest total size of a chain's grants. A chain must fit into one message together with the
+tasks' arguments, so tasks with a larger chain are not passed on.
 """
 LEADERS_MAX: Final = 32
-"""Earlier leaders whose grants still count. Tasks that have outlasted more run again."""
+"""The number of past leaders whose grants stay valid. Tasks from an even older leader run again."""
 RANGES_KEPT_MAX: Final = 1024
-"""Of one peer and stage. Beyond that, settled tasks are forgotten."""
+"""The number of ranges, for one peer and stage, above which `GrantTable.trim` drops finished
+tasks.
+"""
 
 Leadership = tuple[bytes, int]
-"""A peer, and an epoch that it led."""
+"""A peer's id, and an epoch in which that peer led the job."""
 
 
 class Link(NamedTuple):
-    """A grant whose signature was checked."""
+    """One grant of a chain, whose signature has been verified."""
 
     signer: PeerId
     grant: Grant
     signed: Signed
 
     def touches(self, tasks: Mapping[int, RangeSet]) -> bool:
-        """Return whether it grants any of these tasks, which are given by stage."""
+        """Return whether the grant includes any of `tasks`, which maps stages to task numbers."""
         return any(
             stage in tasks and tasks[stage].touches(lo, hi) for stage, lo, hi in self.grant.works
         )
 
 
 def fits(chain: Sequence[Signed]) -> bool:
-    """Return whether a chain is within its bounds."""
+    """Return whether a chain is short and small enough to be sent."""
     return (
         len(chain) <= LINKS_MAX and sum(len(signed.payload) for signed in chain) <= CHAIN_BYTES_MAX
     )
 
 
 def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
-    """Check each signature. Raises RefusedError, BadSignature, CodecError."""
+    """Verify the signature of each grant, and return the decoded grants.
+
+    This does not check that they lead back to a leader. Raises BadSignature or CodecError for a
+    damaged grant, and RefusedError for a chain that is too long, a grant of another job, or an
+    invalid range.
+    """
     if len(chain) > LINKS_MAX + 1:
-        raise RefusedError("too long a chain of grants")
+        raise RefusedError(f"a chain of {len(chain)} grants is too long (at most {LINKS_MAX + 1})")
     links = [Link(*open_signed(signed, GRANT_DOMAIN, Grant), signed) for signed in chain]
     for link in links:
         if link.grant.job != job or not all(
@@ -71,7 +97,7 @@ def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
 
 
 def by_stage(works: Iterable[tuple[int, int, int]]) -> dict[int, RangeSet]:
-    """Return the tasks of ranges (stage, lo, hi), by stage."""
+    """Group ranges (stage, lo, hi) into one set of task numbers for each stage."""
     table: dict[int, RangeSet] = {}
     for stage, lo, hi in works:
         table.setdefault(stage, RangeSet()).add(lo, hi)
@@ -79,7 +105,7 @@ def by_stage(works: Iterable[tuple[int, int, int]]) -> dict[int, RangeSet]:
 
 
 class GrantTable:
-    """The tasks that each peer was granted."""
+    """A record of the tasks that each peer is known to have been granted."""
 
     def __init__(self) -> None:
         self._granted: dict[bytes, dict[int, RangeSet]] = {}
@@ -88,26 +114,30 @@ class GrantTable:
         return peer in self._granted
 
     def add(self, peer: bytes, works: Iterable[tuple[int, int, int]]) -> None:
-        """The peer was granted these ranges (stage, lo, hi)."""
+        """Record that `peer` was granted the ranges (stage, lo, hi) in `works`."""
         for stage, lo, hi in works:
             self._granted.setdefault(peer, {}).setdefault(stage, RangeSet()).add(lo, hi)
 
     def parts(self, peer: bytes, stage: int, lo: int, hi: int) -> list[Range]:
-        """Return what the peer was granted of [lo, hi)."""
+        """Return the parts of the range [lo, hi) of a stage that `peer` was granted."""
         ranges = self._granted.get(peer, {}).get(stage)
         return ranges.intersect(lo, hi) if ranges is not None and lo < hi else []
 
     def covers(self, peer: bytes, stage: int, lo: int, hi: int) -> bool:
-        """Return whether the peer was granted all of [lo, hi), and that is some task."""
+        """Return whether the range [lo, hi) is not empty and `peer` was granted all of it."""
         return self.parts(peer, stage, lo, hi) == [(lo, hi)]
 
     def prove(
         self, peer: bytes, links: Iterable[Link], is_root: Callable[[Link, int], bool]
     ) -> None:
-        """Add what a chain grants to the peer. is_root: whether a link is a leader's word on a
-        stage.
+        """Follow a chain of grants, and record the tasks that it validly passes to `peer`.
+
+        `is_root(link, stage)` must return whether a leader signed that grant for that stage. Such a
+        grant counts in full. Any other grant counts only for the tasks that its signer holds.
         """
-        passed = GrantTable()  # apart, or a chain could fill this table with peers that it invents
+        # Grants to intermediate peers go into a temporary table. Otherwise a sender could fill this
+        # table with peers that it has invented.
+        passed = GrantTable()
         for link in links:
             for stage, lo, hi in link.grant.works:
                 held = [
@@ -120,13 +150,13 @@ class GrantTable:
                 )
 
     def forget(self, is_over: Callable[[int], bool]) -> None:
-        """Forget the stages that are over."""
+        """Remove every stage for whose number `is_over` returns True."""
         for table in self._granted.values():
             for stage in list(filter(is_over, table)):
                 del table[stage]
 
     def trim(self, stage: int, settled: RangeSet) -> None:
-        """Forget a stage's settled tasks where they take much room."""
+        """Remove a stage's finished tasks, `settled`, from entries that have too many ranges."""
         for table in self._granted.values():
             if stage in table and table[stage].ranges > RANGES_KEPT_MAX:
                 for part in settled:
@@ -134,9 +164,7 @@ class GrantTable:
 
 
 def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
-    """Raise RefusedError unless the tasks and arguments of the last grant go back to these
-    leaders.
-    """
+    """Raise RefusedError unless the last grant's tasks and arguments come from one of `leaders`."""
     grant, table = links[-1].grant, GrantTable()
     table.prove(
         links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders
@@ -156,9 +184,7 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
 def was_granted(
     peer: PeerId, chain: Sequence[Signed], job: bytes, leaders: Container[Leadership]
 ) -> bool:
-    """Return whether a chain of true signatures brings some task from one of these leaders to the
-    peer.
-    """
+    """Return whether `chain` is validly signed and passes any task from `leaders` to `peer`."""
     table = GrantTable()
     with suppress(RefusedError, BadSignature, CodecError):
         table.prove(
@@ -170,7 +196,7 @@ def was_granted(
 
 
 class HeldChains:
-    """The chains by which a helper holds its tasks. Each ends with a grant to it."""
+    """The chains through which this helper received its tasks. Each ends with a grant to it."""
 
     def __init__(self) -> None:
         self._chains: list[list[Link]] = []
@@ -180,26 +206,28 @@ class HeldChains:
         return iter(self._chains)
 
     def add(self, links: list[Link]) -> None:
-        """Keep a chain that was checked."""
+        """Store a chain that the caller has verified."""
         self._chains.append(links)
         self._latest = links
 
     def show(self, rng: random.Random) -> tuple[Signed, ...]:
-        """Return a chain, at random since one may begin with a leader that died before the log
-        named it.
+        """Return one chain, as proof to another peer that this peer works on the job.
 
-        If no task is held, return the latest: one that was taken away may still run.
+        The choice is random, because some chains may be useless as proof: their leader may have
+        died before the job's log recorded its leadership. If this peer holds no tasks, return the
+        latest chain, because a task that was taken away may still be running here.
         """
         links = rng.choice(self._chains) if self._chains else self._latest
         return tuple(link.signed for link in links)
 
     def keep(self, held: Mapping[int, RangeSet]) -> None:
-        """Forget the chains that grant none of these tasks."""
+        """Drop the chains that grant none of the tasks in `held`."""
         self._chains = [links for links in self._chains if links[-1].touches(held)]
 
     def behind(self, works: Iterable[TaskRange]) -> tuple[Signed, ...]:
-        """Return what proves that these tasks were granted to this peer: the latest chain of
-        each.
+        """Return the grants which prove that this peer was given the tasks in `works`.
+
+        If a task was granted more than once, its most recent chain is used.
         """
         left = by_stage(works)
         found: list[Signed] = []

@@ -1,8 +1,12 @@
-"""What a job is: its signed specification, its name, the states it can be in, its outcome.
+"""Defines a job's signed description (its spec), its states and its outcome.
 
-Rules: a JobId is the BLAKE3 hash of the signed payload, so a resent spec is the same job and two
-submits are two (nonce). The submitter signs; whoever reads a spec checks it with `open_spec` before
-it believes a word. No I/O.
+A job is a script that a user has submitted to the grid. The peer (daemon) on the user's machine is
+the job's submitter, and signs the spec. Every other peer must verify a spec with `open_spec` before
+using it. Large data, such as the job's code, is stored in blobs, which are files named by their
+hash. The spec holds only those hashes.
+
+A job's id is the BLAKE3 hash of the signed bytes, so a spec that is sent twice is still one job.
+Each spec includes a random nonce, so submitting the same script twice creates two jobs.
 """
 
 from __future__ import annotations
@@ -23,7 +27,9 @@ BlobId = bytes
 
 SPEC_DOMAIN: Final = "grid/job/1"
 FORMAT_1_FIELDS: Final = 18
-"""A spec of format 1 ends with `owner_name`."""
+"""The number of fields in a spec signed by the first release (format 1). The last is
+`owner_name`.
+"""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -34,14 +40,17 @@ FINAL: Final = frozenset({FINISHED, FAILED, CANCELLED})
 
 
 class BlobRef(msgspec.Struct, array_like=True, frozen=True):
-    """A blob and its size in bytes."""
+    """A blob's hash and its size in bytes."""
 
     id: bytes
     size: int
 
 
 class Stored(msgspec.Struct, array_like=True, frozen=True):
-    """Bytes [offset, offset + size) of a blob. `peers`: who held it when this was recorded."""
+    """The location of stored data: `size` bytes at `offset` in a blob.
+
+    `peers` lists the peers that had the blob when the location was recorded.
+    """
 
     blob: bytes
     blob_size: int
@@ -51,7 +60,11 @@ class Stored(msgspec.Struct, array_like=True, frozen=True):
 
 
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):
-    """Options of a whole job; a stage's own beat them. 0 and () mean: no limit, none."""
+    """The options of a whole job. Options passed to a single call, such as `grid.map`, override
+    them.
+
+    For timeouts and memory, 0 means no limit.
+    """
 
     retries: int = 0
     task_timeout_s: float = 0.0
@@ -60,58 +73,83 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     memory_bytes: int = 0
     tags: tuple[str, ...] = ()
     replicas: int = 5
-    """Under the worst churn measured, 3 % of groups of five long-running replicas lose their
-    majority within 24 hours. With three random ones it is 60 %.
+    """The number of peers that store the job's log. In the worst measured rate of peers leaving, 3
+    % of groups of five long-running peers lose their majority within 24 hours. For groups of three
+    random peers, 60 % do.
     """
     strict: bool = False
+    """True if the job must wait for a majority of the peers that store its log, rather than
+    continue on the survivors.
+    """
     alone_after_s: float = 120.0
-    """When a majority of the replicas can't be reached, output waits so long for them: they may be
-    going on with the job, and show something else. A laptop that wakes has its network back by
-    then.
+    """The time for which output is withheld when most of the peers that store the log are
+    unreachable. Those peers may be continuing the job and showing different output. The default
+    gives a laptop that wakes from sleep enough time to reconnect.
     """
     network: bool = False
+    """True if the job may use the network."""
     verify: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """See `grid.ipc.verification.parse_mode`."""
+    """The value of `--verify`, which `grid.ipc.verification.parse_mode` parses."""
 
 
 class JobSpec(msgspec.Struct, array_like=True, frozen=True):
-    """All that a peer must know to run a job. `code`: an archive of the submitter's folders."""
+    """Everything that a peer must know to run a job."""
 
     nonce: bytes
     grid: bytes
-    submitter: bytes  # ed25519 public key
+    """The id of the grid to which the job was submitted."""
+    submitter: bytes
+    """The Ed25519 public key of the peer that submitted the job."""
     owner: bytes
+    """The id of the user who owns the submitting machine, as its certificate gives it."""
     name: str
-    script: str  # path inside the archive
+    script: str
+    """The script's path inside the archive `code`."""
     argv: tuple[str, ...]
     code: BlobRef
-    python: str  # "3.11"
+    """An archive with the script, its modules, and the files that they mention."""
+    python: str
+    """The version of Python to run, such as "3.11"."""
     seed: int
+    """The value from which the job's random number generators are seeded."""
     created_s: codec.Time
     options: JobOptions = JobOptions()
     lock: BlobRef | None = None
+    """The list of exact package versions to install."""
     inputs: BlobRef | None = None
+    """The manifest that lists the job's input files."""
     stdin: BlobRef | None = None
-    env: tuple[tuple[str, str], ...] = ()  # language and time zone
+    """The data for the script's standard input."""
+    env: tuple[tuple[str, str], ...] = ()
+    """Environment variables that are not secret, such as the submitter's locale and time zone."""
     replicas: tuple[bytes, ...] = ()
+    """The ids of the peers that were first chosen to store the job's log."""
     owner_name: str = ""
-    cwd: str = ""  # path inside the archive of the folder in which the script starts
-    # folders that the script may read and that did not come along, relative to `cwd`
+    cwd: str = ""
+    """The path, inside the archive `code`, of the folder in which the script starts."""
     left: tuple[str, ...] = ()
-    # all inputs are fetched before the first task; else where a task is given one
+    """Folders that the script may try to read but that were not sent, relative to `cwd`."""
     lay_out: bool = False
-    # names of what else lies beside the script, as in the archive (JSON)
+    """True if a peer must download all input files before it runs its first task. Otherwise it
+    downloads a file when a task receives it.
+    """
     unsent: BlobRef | None = None
-    sealed_env: bytes = b""  # `--env`: see grid/protocol/sealing.py
-    needs: features.Names = ()  # features without which a peer may not run the job; see `sign_spec`
+    """A JSON list of the files next to the script that were not sent, named as in the archive."""
+    sealed_env: bytes = b""
+    """The encrypted variables from `--env`. See `sealing.py`."""
+    needs: features.Names = ()
+    """The optional protocol features that a peer must have to run the job. `sign_spec` omits this
+    field when it is empty.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
-        """Return the spec that the release 19180a6 signed (format 1), or None if this isn't one.
+        """Decode a spec that the first release, 19180a6, signed. Return None for any other data.
 
-        Its options had the text `verify`, which had no effect, where `alone_after_s` is. All other
-        fields are a prefix of today's. The job needs a feature, because the release 871222d can't
-        read its spec. `codec.decode` calls this.
+        That release had an unused text option where `JobOptions.alone_after_s` is. Apart from that,
+        its fields are a prefix of the current ones. Release 871222d cannot read such a spec, so the
+        result needs the feature `FORMAT_1`. `codec.decode` calls this method when normal decoding
+        fails.
         """
         try:
             fields = codec.decode(payload, list[Any])
@@ -131,12 +169,14 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
 
 
 def is_format_1(payload: bytes) -> bool:
-    """Return True if the release 19180a6 wrote this spec."""
+    """Return whether the first release, 19180a6, wrote this spec."""
     return JobSpec.from_earlier_layout(payload) is not None
 
 
 class SignedSpec(msgspec.Struct, array_like=True, frozen=True):
-    """The spec as its submitter signed it, with the chain that makes the submitter a member."""
+    """An encoded `JobSpec`, its signature, and the certificates that prove the signer's
+    membership.
+    """
 
     payload: bytes
     signature: bytes
@@ -144,12 +184,12 @@ class SignedSpec(msgspec.Struct, array_like=True, frozen=True):
 
 
 def job_id(payload: bytes) -> JobId:
-    """BLAKE3 of the signed bytes."""
+    """Return the id of the job whose encoded spec is `payload`."""
     return JobId(blake3(payload).digest())
 
 
 def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
-    """The submitter's signature over the canonical bytes."""
+    """Encode a spec and sign it with `identity`, which must be the submitter's."""
     assert spec.submitter == identity.public
     # An empty last field is left out, so that a job without needs has the same bytes and the same
     # id in every release.
@@ -160,7 +200,11 @@ def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
 def open_spec(
     signed: SignedSpec, check: Callable[[Chain], Certificate], grid: bytes
 ) -> tuple[JobId, JobSpec]:
-    """Verify and decode. Raises RefusedError, BadSignature, and what `check` raises."""
+    """Verify a signed spec, and return the job's id and the decoded spec.
+
+    `check` verifies the submitter's certificate chain, and its exceptions propagate. `grid` is the
+    id of this peer's grid. Raises RefusedError, BadSignature or CodecError if the spec is invalid.
+    """
     spec = codec.decode(signed.payload, JobSpec)
     if spec.grid != grid:
         raise RefusedError("the job belongs to another grid")
@@ -176,36 +220,44 @@ def open_spec(
 
 
 def first_leader(spec: JobSpec) -> PeerId:
-    """The submitter's peer leads epoch 1."""
+    """Return the id of the submitting peer, which runs the script until another peer takes over."""
     return peer_id(spec.submitter)
 
 
 class OutputFile(msgspec.Struct, array_like=True, frozen=True):
-    """What the driver left: a file, a symbolic link (the bytes say where it leads) or an empty
-    folder, as the mode says.
-
-    Its name is relative to the folder in which the script started, its bytes are [start, start +
-    size) of the blob.
-    """
+    """A file, symbolic link or empty folder that the script has created or changed."""
 
     name: str
+    """The path, relative to the folder in which the script started."""
     blob: BlobRef
+    """The blob that holds the content, as `size` bytes from offset `start`. The content of a
+    symbolic link is its target.
+    """
     mode: int = 0o644
+    """The file's type and permissions, as in `st_mode`."""
     start: int = 0
     size: int = 0
-    time_ns: int = 0  # of the last change
+    time_ns: int = 0
+    """The time of the last modification."""
 
 
 class Outcome(msgspec.Struct, array_like=True, frozen=True):
-    """How a job ended. exit_code: the driver's, or None if it never ended by itself."""
+    """The record of how a job ended."""
 
     state: str
     exit_code: int | None
+    """The script's exit status, or None if the script did not exit by itself."""
     error: str = ""
     ended_s: codec.Time = 0.0
     files: tuple[OutputFile, ...] = ()
+    """The job's output files. A long list is stored separately, as `listing.py` describes."""
     stdout_bytes: int = 0
     stderr_bytes: int = 0
     recovered: bool = False
-    signal: int = 0  # that ended the driver
-    code: str = ""  # of the error, for programs
+    """True if the job continued on the survivors after most of the peers that stored its log were
+    lost.
+    """
+    signal: int = 0
+    """The number of the signal that killed the script, or 0."""
+    code: str = ""
+    """A stable code for `error` that programs can test."""

@@ -1,7 +1,15 @@
-"""Every bound of the job layer, with its reason. Units stand last in the names.
+"""The timeouts and size limits for running jobs, each with its reason.
 
-Rule: a queue, table, message or retry that another peer, a user's script or a long run can grow has
-its bound here.
+Any queue, table, message or retry that another peer, a user's script or a long run can make grow
+needs a limit. Each name includes its unit. The descriptions use these terms:
+
+- The *leader* is the peer (daemon) that runs a job's script. A *helper* is another peer that runs
+  the job's tasks, in *worker* processes.
+- A *thief* is a peer that asks for tasks, and its *victim* is the peer that it asks. The victim
+  hands tasks over in a message called a *grant*.
+- A *stage* is a group of tasks, such as those of one `grid.map`. A *segment* holds the pickled
+  arguments or results of consecutive tasks.
+- A *blob* is a stored file that is named by its hash.
 """
 
 from typing import Final
@@ -9,136 +17,206 @@ from typing import Final
 # ---- time ----
 
 HEARTBEAT_S: Final = 0.5
-"""How often a peer that holds ranges claims them; a lost peer's work restarts after two."""
+"""The interval at which a helper sends the leader a heartbeat that lists the tasks it holds."""
 CLAIM_MISSED_MAX: Final = 2
-"""Heartbeats a range may go unclaimed before it is requeued: one may be in flight as it moves."""
+"""The number of heartbeat intervals in which no peer lists a task before it is queued again. One
+would be too few, because the task may be on its way from one peer to another.
+"""
 LEASE_S: Final = 3.0
-"""A peer whose claims are older than this holds nothing any more, connected or not."""
+"""The time without a heartbeat after which a helper loses its tasks, even if it is still
+connected.
+"""
 CLAIMANTS_MAX: Final = 32
-"""Helpers of a job whose heartbeats its leader takes each HEARTBEAT_S. With twice as many each
-sends half as often, so that a leader's load does not grow with them; leases grow alike, connections
-that break are noticed at once all the same."""
+"""The most helpers that may send heartbeats every `HEARTBEAT_S`. With twice as many helpers, each
+sends half as often, so the leader's load stays constant. Leases get longer by the same factor, but
+a broken connection is still noticed at once.
+"""
 LEASE_HEARTBEATS: Final = 6
-"""Heartbeats in LEASE_S, at whatever interval they come."""
+"""The length of a lease as a number of heartbeat intervals, for when the interval has been
+changed.
+"""
 GRAIN_S: Final = 0.05
-"""Work in one bundle for a worker: its messages don't count, and little is lost or waits."""
+"""The target duration of the batch of tasks that a worker gets at once. It is long enough to make
+the cost of messages negligible, and short enough that a crash loses little work.
+"""
 STEAL_LOW_WATER_S: Final = 0.25
-"""A thief asks again when it holds less work than this, which hides the steal's round trip."""
+"""A thief asks for more tasks when it has less than this much work left for each slot. The next
+tasks then arrive before it becomes idle.
+"""
 STEAL_TIMEOUT_S: Final = 5.0
-"""A victim that doesn't answer is asked again later; a lost grant returns by missed claims."""
+"""The time that a thief waits for a reply, and that a victim waits for a grant's
+acknowledgement.
+"""
 STEAL_BACKOFF_S: Final = 0.02
+"""The first pause after a request for tasks that brought none. It doubles with each failure."""
 STEAL_BACKOFF_S_MAX: Final = 1.0
-"""Between asks that brought nothing. The maximum bounds how late a thief finds work by itself."""
+"""The longest such pause, which limits how long a thief takes to find new tasks by itself."""
 STEAL_PARKED_S: Final = 0.25
-"""The least such pause once the victim has promised to poke."""
+"""The shortest pause between requests to a victim that has promised to report new tasks."""
 THIEVES_PER_S_MAX: Final = 128
-"""Asks of thieves without work that a leader wants to answer a second: when more are waiting, each
-is told to ask less often. One of them finds work as soon as before."""
+"""The number of requests per second that a leader is willing to get from idle thieves. If more
+thieves are idle, it asks each to slow down. Some thief still finds new tasks just as quickly.
+"""
 REFERRAL_S: Final = 1.0
-"""How long a holder that was named to thieves counts for less, or until it says what it holds."""
+"""After a leader has referred a thief to a helper, it assumes for this long that the helper has
+fewer tasks, unless the helper's next heartbeat comes first.
+"""
 COMPLETION_DELAY_S: Final = 0.01
-"""Completions wait this long for company: one message and one signature carry many."""
+"""The time for which a helper collects results, so that many share one message and one
+signature.
+"""
 WORKER_IDLE_S: Final = 30.0
-"""A job's idle worker processes are kept this long on a peer that has nothing to do for it."""
+"""The time for which a peer keeps a job's worker processes after it has run out of tasks."""
 ANNOUNCE_S: Final = 5.0
-"""How often a leader repeats its announcement, so that a lost message costs only seconds."""
+"""The interval at which a leader announces its job, so that a lost announcement costs only
+seconds.
+"""
 JOB_FORGET_S: Final = 20.0
-"""A job of which nothing was heard for this long is no longer asked for work."""
+"""Peers stop asking for a job's tasks when the job has not been announced for this long."""
 CONTROL_TIMEOUT_S: Final = 10.0
-"""For one request about a job to the peer that leads it."""
+"""The timeout for a question about a job to the peer that leads it."""
 POLL_S_MAX: Final = 20.0
-"""A follower's long poll ends after this time at the latest, and is made again."""
+"""The longest time that a request for a job's new output waits before it has to be repeated."""
 WORKER_EXIT_S: Final = 1.0
-"""For a worker that closed its channel to end by itself, with its own exit status."""
+"""The time that a worker gets to exit after closing its socket, so that its own exit status is
+seen.
+"""
 WORKER_RESTART_S: Final = 0.2
-"""Before the next worker is started after one that could not start: memory may be free again."""
+"""The pause after a worker has failed to start. Memory may be available again after it."""
 RESEND_S: Final = 5.0
-"""Completions that the leader has not acknowledged for so long are sent again."""
+"""A helper sends results again if the leader has not acknowledged them within this time."""
 
 # ---- tasks ----
 
 RETRIES_LOST_MAX: Final = 3
-"""A task whose worker died this often is given up: it most likely kills its workers."""
+"""The number of times that a task is retried after its worker died. A task that exceeds this fails,
+because it most likely causes the crashes.
+"""
 TASKS_MAX: Final = 1 << 40
-"""Task numbers of a stage; far over what a job can reach, far under what msgpack can't carry."""
+"""The most tasks in one stage. No job can reach this, and it is far below msgpack's largest
+integer.
+"""
 STAGES_MAX: Final = 1_000_000
-"""Stages of a job between checkpoints, children of tasks included: each costs the leader a KiB."""
+"""The most stages of a job between two checkpoints, including those that tasks create. Each takes
+about 1 KiB of the leader's memory.
+"""
 LOOPS_MAX: Final = 256
-"""Loops of a script whose checkpoints are saved: the last one of each stays in the record."""
+"""The most loops (calls of `grid.resume`) in a script whose checkpoints are saved. The last
+checkpoint of each loop stays in the job's log.
+"""
 CHECKPOINT_BLOBS_MAX: Final = 12_000
-"""Blobs that one checkpoint names: its event must fit an entry of the log."""
+"""The most blobs that one checkpoint may refer to, since the list must fit into one log entry."""
 WORKERS_BLOCKED_MAX: Final = 256
-"""Workers of one peer that may wait for children of their tasks: each is a process."""
+"""The most workers on one peer that may be waiting for grid calls that their tasks have made. Each
+of them is a process.
+"""
 GRAIN_TASKS_MAX: Final = 1 << 17
-"""Tasks in a bundle however short they are: bounds what one lost worker makes run again."""
+"""The most tasks that a worker gets at once, however short they are. This limits the number of
+tasks that run again when a worker dies.
+"""
 BUNDLES_AHEAD: Final = 2
-"""Bundles a worker has at once while tasks are short, so that it never waits for its peer."""
+"""The number of batches of short tasks that a worker holds at once, so that it never waits for
+more.
+"""
 
 # ---- memory ----
 
 SEGMENT_INLINE_BYTES: Final = 64 << 10
-"""A segment up to this size travels in the grant itself; a larger one is fetched as a blob."""
+"""The largest segment of arguments that is sent with a grant. A larger one is downloaded as a
+blob.
+"""
 GRANT_BYTES_MAX: Final = 768 << 10
-"""Inline segments of one grant, so that a grant stays under a frame."""
+"""The total size of the segments sent with one grant, which must fit into one network frame."""
 RESULT_INLINE_BYTES: Final = 64 << 10
-"""A result up to this size travels in the completion; a larger one is fetched as a blob."""
+"""The largest segment of results that is sent in a message. A larger one is downloaded as a
+blob.
+"""
 COMPLETION_BYTES_MAX: Final = 512 << 10
-"""Inline results of one completion message."""
+"""The total size of the results that are sent in one message."""
 ARGUMENT_MEMORY_BYTES_MAX: Final = 64 << 20
-"""Argument segments a leader keeps in memory; above it they go to the blob store."""
+"""The total size of the arguments that a leader keeps in memory. Further ones are written to
+disk.
+"""
 SHARED_BYTES_MAX: Final = 1 << 30
+"""The most shared memory in which a script may pass arguments to the workers on its machine.
+Further arguments are written to disk.
+"""
 SHARED_SHARE: Final = 0.125
-"""Argument pages that one driver has in memory which processes share, and the share of the
-machine's available memory that they may take as a driver starts: beyond it they go to disk."""
+"""The largest fraction of the machine's available memory that this shared memory may take. It is
+computed when the script starts.
+"""
 RESULT_MEMORY_BYTES_MAX: Final = 64 << 20
-"""Results a leader keeps in memory until they are consumed; above it they go to the blob store."""
+"""The total size of the unread results that a leader keeps in memory. Further ones are written to
+disk.
+"""
 CREDIT_BYTES: Final = 16 << 20
-"""Result bytes on their way to a reader that has not said it consumed them."""
+"""The most bytes of results that may have been sent to a process without its confirming that it has
+read them.
+"""
 TASKS_AHEAD_MAX: Final = 1 << 21
-"""Unfinished tasks of one stage before its producer is throttled."""
+"""The number of unfinished tasks in a stage above which the process that creates them must
+pause.
+"""
 ARGUMENT_BYTES_AHEAD_MAX: Final = 4 << 30
-"""Argument bytes of a stage's unfinished tasks, in memory and on disk, before it is throttled."""
+"""The size of the arguments of a stage's unfinished tasks, in memory and on disk, above which the
+process that creates them must pause.
+"""
 FUNCTION_BYTES_MAX: Final = 64 << 20
-"""A pickled function with what it captured."""
+"""The largest size of a pickled function, including the values that it refers to."""
 OUTPUT_FILE_BYTES_MAX: Final = 2 << 30
-"""Files that a driver leaves, together: more is an error that says so."""
+"""The largest total size of a job's output files. Exceeding it is reported as an error."""
 OUTPUT_FILES_MAX: Final = 1_000_000
+"""The most output files of a job."""
 OUTPUT_NAME_CHARS_MAX: Final = 256_000_000
-"""The number of those files, and the length of their paths together. The leader and the command
-that fetches the files hold all paths in memory.
+"""The largest total length of the paths of a job's output files. The leader, and the command that
+fetches the files, hold all paths in memory.
 """
 LOG_BYTES_MAX: Final = 1 << 30
-"""A driver's stdout or stderr on the leader's disk."""
+"""The largest size of a script's stdout, and likewise of its stderr, on the leader's disk."""
 FREE_BYTES_MIN: Final = 32 << 20
-"""Free disk below which a driver's output ends its job, and blobs that nobody pins go: what a log
-has taken and not written yet (8 MiB) is written to it and to the output, and the log's last 12 MiB
-are copied when it is cut."""
+"""The disk space that a peer keeps free. Below it, unneeded blobs are deleted, and a job that
+writes more output is ended. The reserve covers up to 8 MiB of buffered events, which are written
+both to the job's log and to its output file, and the 12 MiB that are copied when the log is
+compacted.
+"""
 PRINT_BYTES_MAX: Final = 4 << 20
-"""Prints of tasks that a leader keeps for followers: a ring, the oldest go first."""
+"""The amount of text printed by tasks that a leader keeps for users. The oldest is dropped
+first.
+"""
 PRINT_BYTES_PER_S: Final = 256 << 10
-"""Prints that one peer sends to the leader of a job; the rest is counted and said once."""
+"""The rate at which a helper may send the leader text that tasks printed. The excess is dropped,
+and only its size is reported.
+"""
 
 # ---- tables ----
 
 JOBS_KNOWN_MAX: Final = 512
-"""Jobs a peer remembers from announcements; the ones longest unheard of go first."""
+"""The most jobs that a peer remembers from announcements. Ended jobs are forgotten first, and then
+those that have been silent longest.
+"""
 NEIGHBOURS: Final = 8
-"""Peers that announcements are passed on to: such a random graph is almost surely connected."""
+"""The number of peers to which a peer forwards announcements. A random graph of this degree is
+almost certainly connected.
+"""
 WAITING_THIEVES_MAX: Final = 32
-"""Thieves a victim pokes when it has work again; others find it by asking."""
+"""The most idle thieves that a victim notifies when it has tasks again. Others have to ask."""
 SEEKING_MAX: Final = 4_096
-"""Thieves that a leader counts as being without work."""
+"""The most idle thieves that a leader keeps track of."""
 HINTS_MAX: Final = 4
-"""Other holders of work named in an empty answer."""
+"""The most other peers that a victim without tasks suggests to a thief."""
 HOLDERS_MAX: Final = 16
-"""Holders of one blob that a leader remembers and names."""
+"""The most peers that a leader remembers as storing one blob."""
 HAVE_MAX: Final = 256
-"""Blobs named in one heartbeat as newly held."""
+"""The most newly stored blobs that a helper reports in one message."""
 DECLARATIONS_KEPT_MAX: Final = 4_096
-"""Stage declarations a thief keeps for one job."""
+"""The most stages of one job whose signed descriptions a helper keeps."""
 EXCEPTION_BYTES_MAX: Final = 384 << 10
-"""Of a pickled exception, which must fit messages; of a larger one only type and text arrive."""
+"""The largest pickled exception, which must fit into a message. For a larger exception, only its
+type and text are sent.
+"""
 TEXT_MAX: Final = 64 << 10
-"""A traceback or message that is passed on."""
+"""The longest traceback or error message that is passed on, in characters."""
 PREFETCH_SEGMENTS: Final = 8
-"""Segments of the deque's head whose blobs are fetched before they are needed."""
+"""The number of segments at the front of a peer's task queue whose blobs are downloaded in
+advance.
+"""

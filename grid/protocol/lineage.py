@@ -1,8 +1,21 @@
-"""How a peer proves that it was made a replica of a job, to peers that never heard of that.
+"""Proves that a peer was chosen as a replica of a job, that is, to store a copy of the job's log.
 
-The spec names the first replicas. A leader that enlists another peer signs that, and hands it over
-with its own lineage. So each replica has a chain of signatures back to the spec, and nobody else
-has. No I/O.
+**The problem.** Only a replica may become a job's leader. The job's signed description (its spec)
+names the first replicas, but the leader replaces those that are lost. After a while, none of the
+original replicas may be left. A peer that knows only the spec must still be able to tell a real
+replica from a peer that merely claims to be one.
+
+**The approach.** When a leader enlists a new replica, it signs the pair (job, new peer). It appends
+that signature to the ones that it received when it was enlisted itself, and gives the list to the
+new replica. This list is the new replica's lineage.
+
+**The invariant.** Each entry of a valid lineage is signed by a peer that the spec names, or that an
+earlier entry enlists. So every replica has a lineage, and no peer can get one without the signature
+of a replica. A lineage does not show that the peer is still a replica.
+
+**An example.** The spec names A, B and C. Leader A enlists D, whose lineage is (A enlists D). Later
+D becomes the leader and enlists E, whose lineage is (A enlists D, D enlists E). Any peer can check
+those two signatures against the spec, even when A, B, C and D are all gone.
 """
 
 from __future__ import annotations
@@ -18,23 +31,24 @@ from grid.protocol.signed import Signed, open_signed, sign
 
 ENLISTMENT_DOMAIN: Final = "grid/enlistment/1"
 LINEAGE_MAX: Final = 1_024
-"""Different machines that led a job, each enlisted by the one before: 160 kB, and 0.1 s to
-verify.
+"""The most entries in a lineage. Reaching it takes that many different leaders, each enlisted by
+the previous one. Such a lineage has 160 kB and takes 0.1 s to verify.
 """
 
 Lineage: TypeAlias = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=LINEAGE_MAX)]
-"""Enlistments, the oldest first. Empty for a peer that the spec names."""
+"""A list of signed enlistments, oldest first. It is empty for a peer that the spec names."""
 
 
 def extend(lineage: Lineage, job: bytes, peer: PeerId, leader: Identity) -> Lineage:
-    """Return what a leader with this lineage hands to a peer that it enlists."""
+    """Return the lineage for `peer`, which `leader` enlists. `lineage` is the leader's own."""
     return (*lineage, sign((job, peer), ENLISTMENT_DOMAIN, leader))
 
 
 def prove(lineage: Lineage, job: bytes, spec: JobSpec, peer: bytes) -> Lineage:
-    """Return as much of a lineage as shows that a peer was made a replica.
+    """Return the shortest prefix of `lineage` which shows that `peer` was made a replica.
 
-    Raises RefusedError if it doesn't, BadSignature and CodecError.
+    Raises RefusedError if there is no such prefix, and BadSignature or CodecError for a damaged
+    entry.
     """
     replicas, length = {first_leader(spec), *spec.replicas}, 0
     for link in lineage:

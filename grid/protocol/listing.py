@@ -1,17 +1,18 @@
-"""The format of long lists of output files.
+"""Defines the format of long lists of a job's output files.
 
-A job's outcome is one entry of its log, which has room for about 10,000 names. A longer list is cut
-into pages, and each page is stored as a blob. `Outcome.files` then holds stand-ins in place of the
-files: one for each page, and one for each blob with the files' contents.
+A job's outcome is a single entry of its replicated log, with room for about 10,000 file names. A
+longer list is cut into pages, and each page is stored as a blob (a file named by its hash).
+`Outcome.files` then holds placeholder entries, called stand-ins, instead of the files. There is one
+stand-in for each page, and one for each blob that holds the files' contents.
 
-The stand-ins are ordinary `OutputFile` entries, not a new field, because of peers that predate this
-format. Such a peer drops unknown fields when it stores an outcome, but it keeps every blob that
-`Outcome.files` names. So it remains a full replica, from which newer machines can fetch everything.
-Its own commands refuse the stand-ins' name, which is an absolute path. They print that name, which
-tells the user to upgrade, and fail.
+Stand-ins are ordinary `OutputFile` entries, not a new field, for the sake of peers that predate
+this format. Such a peer drops unknown fields when it stores an outcome, but it keeps every blob
+that `Outcome.files` names. Newer machines can therefore still fetch all files from it. An old
+command cannot fetch them, because the name of a stand-in is an absolute path. The command fails and
+prints that name, which is worded as advice to upgrade.
 
-A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is no
-page. Peers never read pages; only the command that fetches the files does. This module does no I/O.
+A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is not a
+page. Peers never read pages; only the command that fetches the files does.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ if TYPE_CHECKING:
 
 STAND_IN: Final = "/[this job left too many files for this version of peergrid: upgrade it]"
 PAGE_BYTES: Final = 4 << 20
-"""A page is closed when it has about this size, counting one byte for a character of a name."""
+"""The approximate size at which a page is full. Each character of a name counts as one byte."""
 PAGE_BYTES_MAX: Final = 5 * PAGE_BYTES
-"""No more is unpacked of a page. A character takes up to four bytes."""
+"""The most bytes that are decompressed from a page. A character may take up to four bytes."""
 ROW_BYTES: Final = 70
-"""The size of a page's row at most, without the name."""
+"""The largest size of one file's row in a page, not counting the file's name."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, int]]]] = (
@@ -43,13 +44,13 @@ _page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, i
 
 
 def count(files: Sequence[OutputFile]) -> int:
-    """Return how many files an outcome with these entries has."""
+    """Return the number of output files that these entries, including stand-ins, represent."""
     listed = sum(max(0, file.start) if file.name == STAND_IN else 1 for file in files)
     return min(listed, limits.OUTPUT_FILES_MAX)
 
 
 def entry_of(file: OutputFile) -> dict[str, Any]:
-    """Return a file as peers describe it to commands (`grid.protocol.answers.File`)."""
+    """Return a file's description in the form that commands read (`grid.protocol.answers.File`)."""
     return _entry(
         file.name, (file.blob.id, file.blob.size), file.mode, file.start, file.size, file.time_ns
     )

@@ -1,8 +1,24 @@
-"""Messages between peers about jobs: one tagged union, one codec.
+"""Defines every message that peers send each other about jobs and membership.
 
-Rules: field order is the wire format; fields are only added at the end, with a default; everything
-is checked on decode, lengths included (a frame is bounded by the transport). Who may send what is
-checked by the receiver's handler, with the session's peer id, never with a field.
+A peer is the daemon on one machine, and a job is a submitted script. The messages use these terms:
+
+- The *leader* of a job is the peer that runs its script. An *epoch* is one numbered term of
+  leadership.
+- A *helper* is another peer that runs tasks of the job. It gets them in a *grant*, a signed list of
+  task ranges. Tasks are numbered within a *stage*, such as one call of `grid.map`.
+- A *replica* is one peer's copy of the job's log, which is replicated with Raft. Its *incarnation*
+  is a random number that distinguishes it from earlier replicas on the same peer.
+- A *branch* is one history of that log. Survivors open a new one if they lose Raft's majority.
+- A *blob* is a stored file that is named by its hash.
+
+A message described as a request gets a reply; all others are one-way. A field named `job` holds the
+job's id.
+
+Messages are encoded as msgpack arrays with a numeric tag. Peers of different releases must
+understand each other, so fields may only be added at the end, with a default. Decoding checks the
+types and the declared lengths, and the transport limits the size of a whole message. To decide what
+a sender may do, a handler must use the peer id that the connection has authenticated, never a
+field.
 """
 
 from __future__ import annotations
@@ -25,11 +41,11 @@ from grid.protocol.transcript import SPANS_MAX, Span
 
 
 class Message(msgspec.Struct, array_like=True, frozen=True):
-    """Base."""
+    """The base class of all messages between peers."""
 
 
 Ranges: TypeAlias = tuple[tuple[int, int], ...]
-"""Half-open ranges of one stage, sorted."""
+"""Sorted, half-open ranges (lo, hi) of task numbers or stage numbers."""
 
 Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 
@@ -37,36 +53,52 @@ Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 
 
 class Announcement(Message, tag=1, frozen=True):
-    """A job exists and who leads it; or that it ended. A higher (epoch, version) replaces a lower.
-    Passed on once.
+    """A leader's signed report of its job's state, which it repeats regularly until the job ends.
 
-    Epochs compare only within a branch; `proof` shows that its replicas know this leader (empty in
-    epoch 1 of the root). `key` is the leader's (b"": the submitter's). `lineage`: the leader's, for
-    who knows none of the leader proof's voters. `leaders`: who has led by the job's log; their
-    grants count.
+    Each peer forwards a new announcement once, so that the whole grid learns of the job. Within one
+    branch, a higher (epoch, version) replaces a lower one. See
+    `grid.protocol.gossip.announcements`.
     """
 
     spec: SignedSpec
+    """The job's description, signed by the peer that submitted it."""
     epoch: int
     leader: bytes
+    """The leader's peer id."""
     leader_address: tuple[str, int]
+    """The host and port at which the leader can be reached."""
     version: int
+    """A counter that orders the announcements of one epoch."""
     state: str
-    work: bool  # the leader has ranges to give
-    signature: bytes = b""  # by the leader; see grid/protocol/gossip/announcements.py
+    """The job's state, such as "running" or "finished"."""
+    work: bool
+    """True if the leader has tasks to give away."""
+    signature: bytes = b""
+    """The leader's signature over all other fields except `lineage`."""
     branch: Branch = Branch()
     proof: LeaderProof = LeaderProof()
+    """The replicas' signatures that elected the leader. It is empty in the job's first epoch."""
     key: bytes = b""
+    """The leader's public key. It is empty in the first epoch, because `spec` has that key."""
     lineage: Lineage = ()
+    """The proof that the leader is a replica, for receivers that know none of the signers in
+    `proof`.
+    """
     leaders: Annotated[tuple[Leadership, ...], msgspec.Meta(max_length=LEADERS_MAX)] = ()
+    """The leaders that the job's log has recorded. Grants that they signed are still valid."""
 
 
 class JobsWanted(Message, tag=2, frozen=True):
-    """A new neighbour asks for the announcements of all live jobs."""
+    """Asks a peer to send the announcements of all running jobs.
+
+    A peer sends this to a newly connected peer, and when it finds that its information is outdated.
+    """
 
 
 class PolicyChanged(Message, tag=95, frozen=True):
-    """The sender's policy may no longer be the one in its hello."""
+    """Sends a connected peer the sender's current policy, which replaces the one in its
+    handshake.
+    """
 
     policy: Policy
 
@@ -75,35 +107,64 @@ class PolicyChanged(Message, tag=95, frozen=True):
 
 
 class Steal(Message, tag=10, frozen=True):
-    """Request: a peer with free slots asks for ranges. `stages`: declarations it has already."""
+    """A request for tasks, which a peer with idle capacity sends to a job's leader or to a helper.
+
+    The reply is `Give`, `Needs` or `Nothing`.
+    """
 
     job: bytes
     epoch: int
+    """The job's current epoch, as far as the sender knows."""
     slots: int
+    """The number of slots that the sender wants to fill. A slot normally runs one task at a
+    time.
+    """
     tags: tuple[str, ...] = ()
+    """The labels of the sender's machine, such as "gpu", which tasks may require."""
     known_stages: Ranges = ()
+    """The stages whose signed declarations the sender already has, so that the reply can omit
+    them.
+    """
     holds: tuple[bytes, ...] = ()
-    bare: bool = False  # the asker has every segment: ranges only
-    memory_bytes: int = 0  # what its tasks may use together; 0: no bound
+    """Unused. It remains so that the later fields keep their positions."""
+    bare: bool = False
+    """True if the sender needs only the task ranges. The leader sets this when it takes tasks back,
+    because it already has all arguments.
+    """
+    memory_bytes: int = 0
+    """The memory that the sender's tasks may use together, or 0 for no limit."""
 
 
 class Give(Message, tag=11, frozen=True):
-    """Reply: a signed grant and what the thief lacks. `inline[i]`: segment i, or b"": fetch it."""
+    """The reply to `Steal` that hands over tasks, with the data that is needed to run them."""
 
     grant: Signed
+    """The signed `Grant`, which lists the tasks and the hashes of their arguments."""
     declarations: tuple[Signed, ...]
-    functions: tuple[tuple[bytes, bytes], ...]  # (hash, bytes) of short functions
+    """The leader's signed `Declaration` of each granted stage that the receiver doesn't know
+    yet.
+    """
+    functions: tuple[tuple[bytes, bytes], ...]
+    """The hash and pickle of each small function. The receiver downloads larger ones."""
     inline: tuple[bytes, ...]
+    """The pickled arguments for each of the grant's `segments`, or b"" where the receiver must
+    download them.
+    """
     holders: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
-    chain: tuple[Signed, ...] = ()  # from a helper: the grants by which it holds these tasks
-    key: bytes = b""  # the job's: see grid/protocol/sealing.py
+    """Pairs of a blob's hash and the peers from which it can be downloaded."""
+    chain: tuple[Signed, ...] = ()
+    """If the sender is a helper, the grants through which it received these tasks."""
+    key: bytes = b""
+    """The key that decrypts the job's environment variables. See `sealing.py`."""
 
 
 class Needs(Message, tag=64, frozen=True):
-    """The features that a job needs. Only peers with the feature `NEEDS` understand this message.
+    """Lists the optional protocol features that a job uses.
 
-    The leader sends it to its helpers when a need arises. Later, each grant of the job is wrapped
-    in one (`give`), so that no peer can hold a task, and pass it on, without knowing what it needs.
+    The leader sends this to its helpers when the job starts to use a feature. From then on, each
+    reply to `Steal` that grants tasks is wrapped in this message, as the field `give`. No peer can
+    therefore hold tasks, or pass them on, without knowing what they need. Only peers with the
+    feature `NEEDS` understand this message.
     """
 
     job: bytes
@@ -112,8 +173,10 @@ class Needs(Message, tag=64, frozen=True):
 
 
 class GrantChain(Message, tag=90, frozen=True):
-    """To the leader, before any word on their tasks: grants that lead from a leader to the
-    sender.
+    """Proves to the leader that the sending helper holds tasks that this leader did not grant it.
+
+    `chain` holds the grants that lead from a leader to the helper. The helper sends it before any
+    other message about those tasks.
     """
 
     job: bytes
@@ -121,45 +184,77 @@ class GrantChain(Message, tag=90, frozen=True):
 
 
 class Nothing(Message, tag=12, frozen=True):
-    """Reply: no work here. Hints name other holders. parked: the victim will poke."""
+    """The reply to `Steal` when the peer that was asked has no tasks to give."""
 
     hints: tuple[bytes, ...] = ()
+    """The ids of other peers that may have tasks of the job."""
     parked: bool = False
+    """True if the sender promises to send a `Poke` when it has tasks again."""
     state: str = ""
-    fence: int = 0  # the epoch the victim knows, when higher
-    pause_ms: int = 0  # from a leader: ask no more often than this for now
+    """The state of the job at the sender: "running", "final" if it has ended, or "" if not
+    stated.
+    """
+    fence: int = 0
+    """The epoch that the sender knows. If it is higher than the receiver's, the job has a new
+    leader.
+    """
+    pause_ms: int = 0
+    """The time that a leader wants the receiver to wait between requests, when many peers are
+    idle.
+    """
 
 
 class GrantTaken(Message, tag=13, frozen=True):
-    """The thief holds what grant `number` names: the giver may stop claiming it."""
+    """Acknowledges the grant with this `number` to the peer that gave it.
+
+    From then on the sender is responsible for the tasks, and the giver stops listing them in its
+    heartbeats.
+    """
 
     job: bytes
     number: int
     declined: bool = False
-    """Instead: it isn't ready for the job, and the giver should queue the tasks again."""
+    """True if the sender refuses the grant because it isn't ready for the job. The giver then
+    queues the tasks again.
+    """
 
 
 class Poke(Message, tag=14, frozen=True):
-    """There is work again: ask."""
+    """Notifies a peer whose `Steal` was answered with `Nothing` that the sender has tasks again."""
 
     job: bytes
 
 
 class Claims(Message, tag=15, frozen=True):
-    """Heartbeat to the leader: every range this peer holds, finished ones included."""
+    """The heartbeat that a helper sends to the leader. The leader reruns tasks that no peer
+    claims.
+    """
 
     job: bytes
     epoch: int
     held: tuple[tuple[int, Ranges], ...]
+    """The task ranges that the helper holds, by stage. They include finished tasks whose results
+    the leader has not acknowledged.
+    """
     slots: int
+    """The helper's capacity in slots. A slot normally runs one task at a time."""
     busy: int
+    """The number of those slots that are in use."""
     have: tuple[bytes, ...] = ()
-    blocked: str = ""  # why this peer can't run the job's tasks, for `explain`
-    installing: bool = False  # it can't run them yet: the job's packages are being installed
+    """The blobs that the helper has downloaded since its last heartbeat, and can now serve to
+    others.
+    """
+    blocked: str = ""
+    """The reason why the helper cannot run the job's tasks, if any. `grid explain` shows it."""
+    installing: bool = False
+    """True while the helper is still installing the job's packages."""
 
 
 class Beat(Message, tag=59, frozen=True):
-    """From the leader: send Claims this often from now on, in this epoch."""
+    """Sets the interval at which a helper sends `Claims` for the rest of this epoch.
+
+    The leader lengthens the interval when it has many helpers.
+    """
 
     job: bytes
     interval_ms: int
@@ -169,13 +264,17 @@ class Beat(Message, tag=59, frozen=True):
 
 
 class Completed(Message, tag=20, frozen=True):
-    """A signed Completion."""
+    """Reports a batch of results from a helper to the leader. `signed` holds a `Completion`."""
 
     signed: Signed
 
 
 class Accepted(Message, tag=21, frozen=True):
-    """The leader has taken completions of `session` up to `number`: drop their results."""
+    """The leader's acknowledgement of a helper's `Completed` messages.
+
+    It covers all batches of `session` up to and including `number`. The helper may then discard
+    them.
+    """
 
     job: bytes
     number: int
@@ -183,7 +282,10 @@ class Accepted(Message, tag=21, frozen=True):
 
 
 class Drop(Message, tag=22, frozen=True):
-    """From the leader: these ranges are no longer wanted (done elsewhere or cancelled)."""
+    """The leader's order to a helper to abandon tasks that were finished elsewhere or cancelled.
+
+    `ranges` lists the tasks by stage.
+    """
 
     job: bytes
     epoch: int
@@ -191,58 +293,75 @@ class Drop(Message, tag=22, frozen=True):
 
 
 class Printed(Message, tag=23, frozen=True):
-    """What tasks wrote: (stage, index, fd, bytes)."""
+    """Sends the leader the text that tasks on a helper have written to stdout or stderr."""
 
     job: bytes
     lines: tuple[tuple[int, int, int, bytes], ...]
+    """Tuples of (stage, task number, file descriptor, text)."""
     dropped_bytes: int = 0
+    """The amount of text that the helper discarded because the tasks printed too fast."""
 
 
 class Have(Message, tag=24, frozen=True):
-    """The sender holds these blobs: its tasks stored them (`grid.put`; this goes before any frame
-    or result that may name them), or it was asked to keep them. `refused`: it was asked to, and
-    does not. `sizes`, `tasks`: how many bytes tasks stored, and which (stage, number) did.
+    """Informs the leader that the sender stores some of a job's blobs.
+
+    A peer sends this in reply to `Keep`, and when its tasks have stored blobs with `grid.put`. In
+    the second case, it sends this before any message that could mention those blobs.
     """
 
     job: bytes
     blobs: tuple[bytes, ...]
     refused: tuple[bytes, ...] = ()
+    """The blobs that the sender was asked to keep, but does not."""
     sizes: tuple[int, ...] = ()
+    """The size in bytes of each blob, if tasks stored the blobs."""
     tasks: tuple[tuple[int, int], ...] = ()
+    """The (stage, task number) that stored each blob, if tasks stored the blobs."""
 
 
 class Evidence(Message, tag=91, frozen=True):
-    """A peer has signed a wrong result: a verdict (`grid.protocol.evidence`), and its judge's
-    certificates.
+    """Proves that a peer has signed a wrong result. Each peer forwards new evidence once.
+
+    `verdict` is signed by the leader that found the error, and `chain` holds that leader's
+    certificates. See `grid.protocol.evidence`.
     """
 
     verdict: Signed
     chain: Chain
 
 
-# ---- children of tasks ----
+# ---- grid calls that tasks make themselves ----
 
 
 class Relay(Message, tag=30, frozen=True):
-    """A frame of the local channel between the job's leader and a child process at another peer
-    (nested stages, both ways).
+    """Forwards a message of `grid.ipc.wire` between the leader and a worker process on a helper.
 
-    `token` is the name that the child's peer gives the child. `header` and `body` are the frame's;
-    a body in a file comes as a blob (at the sender) instead.
+    A task may itself call `grid.map`, and only the leader schedules tasks. The helper therefore
+    relays the worker's messages to the leader, and the leader's answers back.
     """
 
     job: bytes
     token: int
+    """The number by which the helper identifies the worker."""
     header: bytes
+    """The encoded message that is forwarded."""
     body: bytes = b""
+    """The forwarded message's body, unless it is sent as a blob."""
     blob: bytes = b""
+    """If the body is in a file, the hash under which the receiver can download it from the
+    sender.
+    """
     size: int = 0
+    """The size of `blob` in bytes."""
 
 
 class RelayClosed(Message, tag=31, frozen=True):
-    """To the leader: the child is gone, its unfinished stages are cancelled. From the leader: it
-    forgot the child's stages (the connection was lost, or the child broke the protocol: `why`), so
-    the child can only be ended.
+    """Ends the forwarding (see `Relay`) for the worker process that `token` identifies.
+
+    From a helper, it means that the worker has exited, so the leader cancels the worker's
+    unfinished calls. From the leader, it means that the leader has dropped those calls, so the
+    helper must end the worker. That happens after a lost connection, or when the worker broke the
+    protocol; `why` has the reason.
     """
 
     job: bytes
@@ -254,85 +373,116 @@ class RelayClosed(Message, tag=31, frozen=True):
 
 
 class Ask(Message, tag=40, frozen=True):
-    """Request to a peer that leads or archives a job: a control method and its JSON."""
+    """A request on behalf of a user's command, sent to a peer that leads or stores a job.
+
+    `method` names the question, such as "show" or "poll", and `params` is a `Question` as JSON. The
+    reply is `Answer`.
+    """
 
     method: str
     params: bytes
 
 
 class Question(msgspec.Struct, frozen=True):
-    """An Ask's parameters, of whatever method. -1: none of that log is wanted, nothing was seen."""
+    """The parameters of an `Ask`. Each method uses only some of them."""
 
     job: str = ""
+    """The job's id in hex."""
     stdout: Position = -1
+    """The offset from which to return the script's stdout, or -1 to skip that stream."""
     stderr: Position = -1
+    """The offset from which to return the script's stderr, or -1 to skip that stream."""
     print: Position = -1
+    """The position from which to return the lines that tasks printed, or -1 to skip them."""
     seen: Position = -1
+    """The version of the job's progress that the asker last received, or -1."""
     stage: Position = -1
+    """The stage of the task whose printed lines are wanted. `index` is that task's number."""
     index: Position = -1
     wait_s: float = 0.0
+    """The longest time that the receiver may wait for something new before it answers."""
     replica: bool = False
+    """True if a replica may answer although it is not the leader."""
     held: bool = False
-    """Also output that isn't shown yet: for replicas."""
+    """True to include output that is still withheld from users. A replica sets this to fill gaps in
+    its own copy.
+    """
     force: bool = False
+    """True if an admin asks to cancel another user's job (`grid cancel --force`)."""
     history: str = ""
-    """The branch that gave the last answer; see `shown`."""
+    """The name, in hex, of the branch from which the previous answer came."""
     shown: Annotated[list[Span], msgspec.Meta(max_length=SPANS_MAX)] = []
-    """What the asker has shown. If this peer has another output there, the answer is an error."""
+    """Hashes of the output that the asker has shown to its user. If the receiver's output differs,
+    it answers with an error. See `transcript.py`.
+    """
 
 
 class Answer(Message, tag=41, frozen=True):
-    """Reply to Ask: JSON, and raw bytes where the method has some."""
+    """The reply to `Ask`. `result` is JSON, and `body` holds raw bytes, such as a job's output."""
 
     result: bytes
     body: bytes = b""
 
 
 class FindBlob(Message, tag=46, frozen=True):
-    """Request to a job's leader: who holds this blob?
-
-    task: (stage, number) of one that wants it, though nobody has it who was named before.
+    """A request from a helper to the leader for the peers that store a blob. The reply is
+    `Holders`.
     """
 
     job: bytes
     blob: bytes
     task: tuple[int, int] | None = None
+    """The (stage, task number) that needs the blob. It is set when none of the peers that were
+    named before has the blob.
+    """
 
 
 class Holders(Message, tag=47, frozen=True):
-    """Reply to FindBlob: peer ids, best first. again: the task is to run again, not to fail."""
+    """The reply to `FindBlob`."""
 
     peers: tuple[bytes, ...]
+    """The ids of the peers that may store the blob, best first."""
     again: bool = False
+    """True if the task that lacks the blob should run again later instead of failing."""
 
 
 class Renew(Message, tag=44, frozen=True):
-    """Request: a shorter certificate chain than this one, the asker's."""
+    """A request for a shorter certificate chain, which a member sends to a peer with a short chain.
+
+    `chain` is the sender's current chain, and `claim` is its signed application for a certificate.
+    The reply is `Renewed`.
+    """
 
     chain: Chain
     claim: Claim
 
 
 class Renewed(Message, tag=45, frozen=True):
-    """Reply to Renew: the encoded chain."""
+    """The reply to `Renew`, with the new certificate chain in encoded form."""
 
     chain: bytes
 
 
 class RosterDigest(Message, tag=86, frozen=True):
-    """The digest of the sender's statements about members (`dht.core.roster`)."""
+    """Sends a connected peer the hash of the sender's roster, so that the two can detect
+    differences.
+
+    The roster is the set of signed statements that admit and revoke members (`dht.core.roster`).
+    """
 
     digest: Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class RosterWanted(Message, tag=87, frozen=True):
-    """Request: statements other than those with these names."""
+    """A request for the roster's statements, except those named in `held`, sent when rosters
+    differ.
+    """
 
     held: tuple[bytes, ...]
 
 
 class RosterPage(Message, tag=88, frozen=True):
-    """Reply to RosterWanted."""
+    """The reply to `RosterWanted`, with as many of the missing statements as fit into one page."""
 
     statements: bytes
 
@@ -341,34 +491,49 @@ class RosterPage(Message, tag=88, frozen=True):
 
 
 class Enlist(Message, tag=50, frozen=True):
-    """Request: hold an empty replica of this branch's log. It replaces an older one there."""
+    """A leader's request that the receiver create an empty replica of a job's log.
+
+    The new replica replaces any replica of the same branch there. The reply is `Enlisted`.
+    """
 
     spec: SignedSpec
     branch: Branch
-    # (blob, size) the job needs wherever it is led: fetched in the background
     blobs: tuple[tuple[bytes, int], ...] = ()
-    key: bytes = b""  # the job's: see grid/protocol/sealing.py
-    lineage: Lineage = ()  # the sender's, extended to the receiver
+    """The hash and size of each blob that a leader of the job needs. The receiver downloads them in
+    the background, so that it can take over.
+    """
+    key: bytes = b""
+    """The key that decrypts the job's environment variables. See `sealing.py`."""
+    lineage: Lineage = ()
+    """The signatures which prove that both the sender and the receiver were chosen as replicas."""
 
 
 class Enlisted(Message, tag=51, frozen=True):
-    """Reply to Enlist: the journal exists on disk under this incarnation."""
+    """The reply to `Enlist`, sent once the new replica is on disk, with the replica's
+    incarnation.
+    """
 
     incarnation: int
 
 
 class Mail(Message, tag=52, frozen=True):
-    """A consensus message between two replicas of a branch (grid/replication/raft/messages.py)."""
+    """Carries a Raft message between two replicas of one branch.
+
+    `sender` and `to` are the incarnations of the two replicas. `data` is an encoded message of
+    `grid.replication.raft.messages`.
+    """
 
     job: bytes
     branch: bytes
-    sender: int  # incarnations; the peers are the session's two ends
+    sender: int
     to: int
     data: bytes
 
 
 class Dismissed(Message, tag=53, frozen=True):
-    """From a branch's leader: this incarnation is in its group no more. Its journal may go."""
+    """The leader's notice to a replica that it was removed from the Raft group and may be
+    deleted.
+    """
 
     job: bytes
     branch: bytes
@@ -376,40 +541,59 @@ class Dismissed(Message, tag=53, frozen=True):
 
 
 class Survey(Message, tag=54, frozen=True):
-    """Request: what do you have of this job? Asked when no leader was heard for a while.
+    """A request for the state of the receiver's replica of a branch. The reply is `Surveyed`.
 
-    term, index: of the last entry that the sender knows to be final. incarnation: the receiver's,
-    as the sender knows it.
+    A replica sends this when it has heard no leader for a while. Any peer may also send it to check
+    another peer's claim to lead the job.
     """
 
     job: bytes
     branch: bytes
     term: int = 0
+    """The Raft term of the last log entry that the sender knows to be final."""
     index: int = 0
+    """The index of the last log entry that the sender knows to be final."""
     incarnation: int = 0
+    """The incarnation that the sender expects the receiver's replica to have."""
 
 
 class Surveyed(Message, tag=55, frozen=True):
-    """Reply to Survey. `led`: the sender hears a leader of a history that has all that is final.
-    incarnation 0: it has no replica; 1: another than was asked for. It isn't given away, because
-    whoever knows it can write to the replica.
-    """
+    """The reply to `Survey`, which describes the sender's replica of the branch."""
 
     incarnation: int
+    """The incarnation from the request if it is correct, 1 if it is wrong, and 0 if the sender has
+    no usable replica. The true value is never revealed, because any peer that knows it can write to
+    the replica.
+    """
     term: int = 0
+    """The replica's current Raft term."""
     last_term: int = 0
+    """The term of the last entry in the replica's log."""
     last_index: int = 0
+    """The index of the last entry in the replica's log."""
     led: bool = False
+    """True if the sender hears a leader of this branch, or of a descendant that includes the log
+    entry named in the request.
+    """
     final: bool = False
+    """True if the sender knows that the job has ended."""
     overtaken: bool = False
-    """The sender follows a branch of this history that has been confirmed."""
+    """True if the sender follows a descendant of this branch that has been confirmed, which means
+    that its output is shown to users.
+    """
     leader: bytes = b""
+    """The id of the leader that the replica follows, or b""."""
     steady: bool = False
-    """The job goes on in this history, and the sender saw no gap in which a branch was due."""
+    """True if the job is running on this branch, and has not recently lacked a leader for long
+    enough to justify a new branch.
+    """
 
 
 class Endorse(Message, tag=56, frozen=True):
-    """Request to a voter by the leader of `epoch`: sign that you know me as such."""
+    """A new leader's request that a replica confirm, with a signature, that it leads `epoch`.
+
+    The leader puts the signatures into its announcements. The reply is `Endorsed`.
+    """
 
     job: bytes
     branch: bytes
@@ -417,48 +601,60 @@ class Endorse(Message, tag=56, frozen=True):
 
 
 class Endorsed(Message, tag=57, frozen=True):
-    """Reply to Endorse."""
+    """The reply to `Endorse`, with the replica's signature."""
 
     endorsement: Endorsement
 
 
 class Prepare(Message, tag=62, frozen=True):
-    """Request from a job's leader or submitter: find out whether you can start the job.
+    """A request from a job's leader or submitter that the receiver test whether it can start the
+    job.
 
-    The receiver answers at once with what it knows, and works on the question in the background, so
-    the sender asks again. Only peers with the feature `PREPARE` understand this message.
+    The test runs in the background. The receiver replies at once with its progress (`Prepared`),
+    and the sender repeats the request until the test is over. Only peers with the feature `PREPARE`
+    understand this message.
     """
 
     job: bytes
-    key: bytes = b""  # the job's: see grid/protocol/sealing.py
+    key: bytes = b""
+    """The key that decrypts the job's environment variables. See `sealing.py`."""
 
 
 class Prepared(Message, tag=63, frozen=True):
-    """Reply to Prepare. `reason` tells people why the sender is unable to start the job."""
+    """The reply to `Prepare`. If `state` is "unable", `reason` explains the failure to the user."""
 
     state: Literal["preparing", "ready", "unable"]
     reason: str = ""
 
 
 class Fetching(Message, tag=60, frozen=True):
-    """Request: I fetch this blob. Who else does, and which chunks of it do you have?"""
+    """A request from a peer that is downloading a blob, to find more sources. The reply is
+    `Chunks`.
+
+    Peers that download the same blob exchange its chunks among themselves, as in BitTorrent.
+    """
 
     blob: bytes
 
 
 class Chunks(Message, tag=61, frozen=True):
-    """size: of the blob; 0: there is nothing of it here. here, coming: a bit for each chunk, the
-    lowest one first: whether it is here, or on its way here. peers: others that fetch the blob.
-    """
+    """The reply to `Fetching`, which lists the chunks of the blob that the sender can offer."""
 
     size: int = 0
+    """The blob's size in bytes, or 0 if the sender has no part of it."""
     here: bytes = b""
+    """A bitmap of the chunks that the sender has. The lowest bit stands for the first chunk."""
     coming: bytes = b""
+    """A bitmap of the chunks that the sender is downloading."""
     peers: tuple[bytes, ...] = ()
+    """The ids of other peers that are downloading the blob."""
 
 
 class Keep(Message, tag=58, frozen=True):
-    """From a job's leader: keep copies of these (blob, size), fetched from me or `holders`."""
+    """The leader's order to a peer to store copies of blobs. The peer reports back with `Have`.
+
+    `blobs` holds pairs of hash and size. The peer downloads them from the leader or from `holders`.
+    """
 
     job: bytes
     blobs: tuple[tuple[bytes, int], ...]
@@ -466,8 +662,11 @@ class Keep(Message, tag=58, frozen=True):
 
 
 class Release(Message, tag=70, frozen=True):
-    """From a job's leader, after a checkpoint: the stages below `next_stage` are over, and of its
-    blobs the job needs only these (`grid.storage.needed`)."""
+    """The leader's notice, after a checkpoint, that peers may delete a job's older data.
+
+    All stages below `next_stage` are over. `needed` encodes the set of blobs that the job still
+    needs (see `grid.storage.needed`).
+    """
 
     job: bytes
     next_stage: int
@@ -475,13 +674,15 @@ class Release(Message, tag=70, frozen=True):
 
 
 class Files(Message, tag=80, frozen=True):
-    """A request about grid://, or its answer (grid/filesystem/messages.py)."""
+    """Carries an encoded request or reply of the grid:// file system
+    (`grid.filesystem.messages`).
+    """
 
     data: bytes
 
 
 class Discard(Message, tag=75, frozen=True):
-    """From a job's leader: the job needs these blobs no longer (`grid.discard`)."""
+    """The leader's notice to peers that the script has released these blobs with `grid.discard`."""
 
     job: bytes
     blobs: tuple[bytes, ...]
@@ -539,12 +740,14 @@ _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)
 
 
 def encode(message: Message) -> bytes:
-    """Canonical bytes."""
+    """Return the canonical encoding of a message."""
     return codec.encode(message)
 
 
 def decode(data: bytes) -> AnyMessage:
-    """Raises codec.CodecError on anything that is no message."""
+    """Return the message that `data` encodes. Raises `codec.CodecError` if it is not a valid
+    message.
+    """
     try:
         return _decoder.decode(data)
     except ValueError as error:

@@ -1,8 +1,11 @@
-"""May this peer run this job, and if not, why not?
+"""Decides whether a peer (one machine's daemon) may run a job, and if not, why.
 
-One answer serves helpers, replicas, leaders and messages to people. A peer tells others its policy,
-so that they ask it only for what it will do; what it runs is decided by its own copy. Roles are
-taken from certificates alone. No I/O.
+The same decision is used to choose the peers that run a job's tasks, store its log or lead it, and
+to explain to users why a job waits. It depends on the peer's roles and on its policy. Roles are
+taken only from the peer's certificate. The policy is set by the machine's owner.
+
+A peer sends its policy to other peers, so that they don't ask it for work that it would refuse. It
+does not rely on them to comply: it checks each job against its own policy.
 """
 
 from __future__ import annotations
@@ -18,24 +21,31 @@ from grid.protocol import codec
 from grid.protocol.job import JobSpec, first_leader
 
 TRUSTED_MAX: Final = 256
-"""Machines that one peer trusts one by one: their ids are in each handshake."""
+"""The most machines that a peer may trust individually. Their ids are sent in every handshake."""
 ID_CHARS: Final = 16
-"""Of an id in a command to paste. Anybody can make a key whose id begins with eight given ones."""
+"""The number of hex digits of a peer's id in a suggested `grid trust` command. Eight would be too
+few, because anybody can generate a key whose id starts with eight given digits.
+"""
 ALLOW_NETWORK: Final = "grid leave; grid join -d --allow-network"
 
 
 class Policy(codec.Struct, frozen=True):
-    """What a peer has and allows. trusts_owner: the other machines of its owner."""
+    """The settings of a peer that determine which jobs it runs."""
 
     sandbox: bool = True
+    """True if the peer runs jobs in a sandbox. Without one, it runs only trusted jobs."""
     network: bool = False
+    """True if the peer allows jobs to use the network."""
     trusts_all: bool = False
+    """True if the peer trusts the jobs of every member of the grid."""
     trusts_owner: bool = False
+    """True if the peer trusts jobs from the other machines of its own owner."""
     trusted: Annotated[tuple[Bytes20, ...], msgspec.Meta(max_length=TRUSTED_MAX)] = ()
+    """The ids of further peers whose jobs the peer trusts."""
 
 
 class Refusal(enum.Enum):
-    """Why a peer doesn't run a job. The values are codes of `grid explain --json`."""
+    """A reason why a peer doesn't run a job. The values appear in `grid explain --json`."""
 
     ROLE = "no-role"
     TRUST = "no-trust"
@@ -44,7 +54,7 @@ class Refusal(enum.Enum):
 
     @property
     def reason(self) -> str:
-        """In a few words, which fit one machine or several."""
+        """A short explanation for users, worded so that it fits one machine or several."""
         return {
             Refusal.ROLE: "joined only to submit",
             Refusal.TRUST: "no sandbox, and the job's submitter isn't trusted",
@@ -53,26 +63,29 @@ class Refusal(enum.Enum):
         }[self]
 
     def remedy(self, spec: JobSpec) -> str:
-        """Return what to type on the machine that refuses; "" if nothing helps."""
+        """Return the command that lifts the refusal on that machine, or "" if there is none."""
         trust = f"grid trust {first_leader(spec).hex()[:ID_CHARS]}"
         return {Refusal.TRUST: trust, Refusal.NETWORK: ALLOW_NETWORK}.get(self, "")
 
 
 def has_role(member: Certificate, spec: JobSpec | None) -> bool:
-    """Return whether a member's role lets it take part in a job; None: in one that isn't known."""
+    """Return whether a member has the role to work, or has submitted this job itself.
+
+    `spec` is None if the job is unknown. Only the role counts in that case.
+    """
     return bool(member.roles & Role.WORK.value) or (
         spec is not None and spec.submitter == member.key
     )
 
 
 def trusts(member: Certificate, policy: Policy, spec: JobSpec) -> bool:
-    """Return whether a member lets a job run without a sandbox, and read its secrets."""
+    """Return whether a member lets a job run without a sandbox and read the machine's secrets."""
     own = spec.submitter == member.key or (policy.trusts_owner and spec.owner == member.owner)
     return own or policy.trusts_all or first_leader(spec) in policy.trusted
 
 
 def refusal(member: Certificate, policy: Policy, spec: JobSpec) -> Refusal | None:
-    """Return why a member runs neither script nor tasks of a job; None if it does."""
+    """Return the reason why a member won't run a job's script or tasks, or None if it will."""
     if not has_role(member, spec):
         return Refusal.ROLE
     if not policy.sandbox and not trusts(member, policy, spec):

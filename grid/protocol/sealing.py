@@ -1,9 +1,14 @@
-"""A job's `--env` values are encrypted in its spec, which every member hears of.
+"""Encrypts the environment variables that a user passes to a job with `--env`.
 
-The job's key is random. It goes only with work (`Give`) and to replicas (`Enlist`), on connections
-that are encrypted from end to end. Helpers keep it in memory; a replica's journal has it encrypted
-under the peer's identity, and is deleted when the job is over. b"" is the key of a job without
-values.
+The variables are part of the job's signed description (its spec), which is sent to every member of
+the grid. They may hold passwords, so they are encrypted ("sealed") with a random key for each job.
+
+The key is sent only to peers that run the job's tasks (in `Give`), store its log (in `Enlist`) or
+are asked to prepare to lead it (in `Prepare`). Those connections are encrypted from end to end. A
+peer that only runs tasks keeps the key in memory. A peer that stores the log also writes the key to
+disk, encrypted ("wrapped") with its own identity key, and deletes it when the job has ended.
+
+A job without variables has the empty key, b"".
 """
 
 from __future__ import annotations
@@ -23,28 +28,30 @@ from grid.protocol.job import JobSpec
 KEY_BYTES: Final = SecretBox.KEY_SIZE
 WRAP_DOMAIN: Final = "grid/job-key/1"
 _NONCE: Final = bytes(SecretBox.NONCE_SIZE)
-"""Each key here encrypts one message."""
+"""A fixed nonce is safe here, because each key encrypts only one message."""
 
 
 def seal(env: Mapping[str, str], key: bytes) -> bytes:
-    """Return the `sealed_env` of a job with these variables. The key must be a new one."""
+    """Encrypt `env` for `JobSpec.sealed_env`. The key must never have been used before."""
     return _encrypt(codec.encode(sorted(env.items())), key) if env else b""
 
 
 def unseal(spec: JobSpec, key: bytes) -> dict[str, str]:
-    """Return a job's variables. Raises RefusedError unless this is its key, and CodecError."""
+    """Decrypt a job's variables. Raises RefusedError for a wrong key, and CodecError for bad
+    data.
+    """
     if not (spec.sealed_env or key):
         return {}
     return dict(codec.decode(_decrypt(spec.sealed_env, key), tuple[tuple[str, str], ...]))
 
 
 def wrap(key: bytes, job: bytes, identity: Identity) -> bytes:
-    """Return a job's key as this peer may write it to its disk."""
+    """Encrypt a job's key with this peer's identity, so that it can be written to disk."""
     return key and _encrypt(key, _wrapping_key(job, identity))
 
 
 def unwrap(wrapped: bytes, job: bytes, identity: Identity) -> bytes:
-    """Return the key that `wrap` was given. Raises RefusedError if that was another peer's."""
+    """Reverse `wrap`. Raises RefusedError if the key was wrapped for another peer or job."""
     return wrapped and _decrypt(wrapped, _wrapping_key(job, identity))
 
 

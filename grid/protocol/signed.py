@@ -1,11 +1,18 @@
-"""What leaves a peer for another one, signed: stage declarations, grants of ranges, completions.
+"""Defines the signed statements with which peers hand out a job's tasks and report their results.
 
-Rules:
-- a peer runs nothing it can't trace: grant (signed by its giver, a member) → declaration (signed by
-  the epoch's leader) → spec (signed by the submitter), the same job and epoch in all three;
-- one signature a message, whatever its number of ranges;
-- signed bytes are sent as they were signed and decoded after the check, under a domain of their
-  own. No I/O.
+The leader is the peer that runs the job's script, and an epoch is one numbered term of leadership.
+Tasks are numbered within a stage, such as one call of `grid.map`. There are three statements:
+
+- A `Declaration`, signed by the leader, gives a stage's function and options.
+- A `Grant`, signed by a peer that holds tasks, hands ranges of them to another peer.
+- A `Completion`, signed by the peer that ran tasks, reports their results to the leader.
+
+A peer runs a task only if it has a valid grant, declaration and job description that all name the
+same job. The grant and the declaration must also name the same epoch.
+
+To keep signing cheap, one signature covers a whole statement, however many tasks it lists. Signed
+bytes are sent unchanged, and `open_signed` decodes them only after verifying them. Each kind of
+statement has its own signing domain, so that a signature cannot be reused for another kind.
 """
 
 from __future__ import annotations
@@ -27,7 +34,10 @@ T = TypeVar("T")
 
 
 class Signed(msgspec.Struct, array_like=True, frozen=True):
-    """Bytes, the signer's key, the signature. Use nothing of `payload` before `open_signed`."""
+    """An encoded value, its signer's public key, and the signature.
+
+    Do not trust `payload` until `open_signed` has verified it.
+    """
 
     payload: bytes
     key: bytes
@@ -35,49 +45,63 @@ class Signed(msgspec.Struct, array_like=True, frozen=True):
 
 
 def sign(value: Any, domain: str, identity: Identity) -> Signed:
-    """Encode canonically and sign."""
+    """Encode `value` canonically, and sign it with `identity` in `domain`."""
     payload = codec.encode(value)
     return Signed(payload, identity.public, identity.sign(domain, payload))
 
 
 def open_signed(signed: Signed, domain: str, type_: type[T]) -> tuple[PeerId, T]:
-    """Return (signer, value). Raises BadSignature, CodecError."""
+    """Verify a signature, and return the signer's id and the value. Raises BadSignature or
+    CodecError.
+    """
     verify(signed.key, domain, signed.payload, signed.signature)
     return peer_id(signed.key), codec.decode(signed.payload, type_)
 
 
 class StageOptions(msgspec.Struct, array_like=True, frozen=True):
-    """What a peer must know to run a stage's tasks. 0: no limit."""
+    """The options for running a stage's tasks. For the timeout and the memory, 0 means no limit."""
 
     retries: int = 0
     task_timeout_s: float = 0.0
     cpus: int = 1
     memory_bytes: int = 0
     tags: tuple[str, ...] = ()
+    """The labels, such as "gpu", that a machine must have to run the tasks."""
     pure: bool = True
+    """True if the tasks have no side effects, so that running extra copies of them is harmless."""
 
     def fits(self, tags: frozenset[str], memory_bytes: int) -> bool:
-        """Return whether a peer with these tags and memory (0: no bound) can run the stage."""
+        """Return whether a peer with these tags and this memory (0 for no limit) can run the
+        stage.
+        """
         return tags.issuperset(self.tags) and (
             not memory_bytes or self.memory_bytes <= memory_bytes
         )
 
 
 class Declaration(msgspec.Struct, array_like=True, frozen=True):
-    """A stage as its leader declares it, once per epoch. The function is a blob."""
+    """The leader's description of a stage, which it signs once in each epoch."""
 
     job: bytes
     epoch: int
     stage: int
-    function: bytes  # BLAKE3
+    function: bytes
+    """The BLAKE3 hash of the pickled function, under which peers can download it."""
     function_size: int
     name: str
     options: StageOptions
-    same: bytes = b""  # what names the function in any epoch, where its hash doesn't
+    same: bytes = b""
+    """An id of the function that stays the same when a new leader reruns the script. It is empty if
+    the hash `function` is stable enough to serve as that id.
+    """
 
 
 class SegmentRef(msgspec.Struct, array_like=True, frozen=True):
-    """The arguments of tasks [first, first + count), by hash. `refs`: blobs the tasks will read."""
+    """A reference to a segment, which holds the pickled arguments of `count` tasks from `first` on.
+
+    `blob` and `size` are the segment's hash and size. `refs` holds the hashes of the stored objects
+    and files that the tasks will read.
+    """
 
     stage: int
     first: int
@@ -88,46 +112,78 @@ class SegmentRef(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Grant(msgspec.Struct, array_like=True, frozen=True):
-    """Ranges that change hands. The giver goes on claiming them until the thief acknowledges."""
+    """A transfer of tasks from the signing peer to the peer `to`.
+
+    The giver stays responsible for the tasks until the receiver acknowledges the grant.
+    """
 
     job: bytes
     epoch: int
     to: bytes
     number: int
+    """The giver's serial number for the grant, which the acknowledgement repeats."""
     works: tuple[tuple[int, int, int], ...]
+    """The tasks, as half-open ranges (stage, lo, hi)."""
     segments: tuple[SegmentRef, ...]
-    attempts: tuple[tuple[int, int, int], ...] = ()  # (stage, index, attempt) where not 0
-    # (stage, microseconds a task) as the giver measured it
+    """References to the arguments of all those tasks."""
+    attempts: tuple[tuple[int, int, int], ...] = ()
+    """A tuple (stage, task number, attempt) for each task that is being retried."""
     pace_us: tuple[tuple[int, int], ...] = ()
-    stay_ms: int = 0  # their data is with the thief: so long it passes none of them on
-    # ranges whose results have differed (`wire.Run.probe`)
+    """Pairs of a stage and the microseconds that one of its tasks takes, as the giver measured
+    it.
+    """
+    stay_ms: int = 0
+    """The time for which the receiver must not pass the tasks on. It is set when the receiver
+    already stores the data that the tasks read.
+    """
     probed: tuple[tuple[int, int, int], ...] = ()
+    """The ranges (stage, lo, hi) whose results differed between machines under `--verify`. The
+    worker watches these tasks for causes of the difference (see `wire.Run.probe`).
+    """
 
 
 class ResultRange(msgspec.Struct, array_like=True, frozen=True):
-    """Tasks [lo, hi) are done. Their results begin at lo - first in one result segment."""
+    """The results of the tasks [lo, hi) of a stage.
+
+    They are part of a segment, which holds the pickled results of consecutive tasks.
+    """
 
     stage: int
     function: bytes
+    """The id of the function that the tasks ran."""
     lo: int
     hi: int
     first: int
+    """The number of the task whose result is the first in the segment."""
     inline: bytes
-    blob: bytes  # b"" when inline
+    """The segment itself, if it is small."""
+    blob: bytes
+    """The hash under which a large segment can be downloaded, or b"" if the segment is in
+    `inline`.
+    """
     size: int
     elapsed_us: int
-    # `segment_name` of the arguments: a later leader may have declared other ones, or elsewhere
     segment: bytes = b""
-    receipt: bytes = b""  # with --verify: the signature of their `grid.protocol.evidence.Receipt`
+    """The `segment_name` of the tasks' arguments. A new leader needs it to check that the result
+    still applies, since its run of the script may have produced other arguments.
+    """
+    receipt: bytes = b""
+    """The signature of the `grid.protocol.evidence.Receipt` for these results, if the job uses
+    `--verify`.
+    """
 
 
 def segment_name(first: int, digest: bytes) -> bytes:
-    """Return what names a task's arguments: their BLAKE3, and their place in the stage."""
+    """Return the id of a segment of arguments, made of its first task's number and its hash."""
     return first.to_bytes(8, "big") + digest
 
 
 class TaskFailure(msgspec.Struct, array_like=True, frozen=True):
-    """One task that failed where it ran; whether it runs again is its leader's choice."""
+    """A report that the task numbered `index` failed. The leader decides whether to retry it.
+
+    `exception` is the pickled exception, or empty. `function` and `segment` are as in
+    `ResultRange`.
+    """
 
     stage: int
     function: bytes
@@ -142,8 +198,11 @@ class TaskFailure(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Completion(msgspec.Struct, array_like=True, frozen=True):
-    """A batch of what a peer finished, in the order it finished. `number` counts the batches of one
-    `session`: a peer that was restarted, or left the job and came back, begins a new one.
+    """A batch of results and failures that a peer reports to the leader, in the order they
+    occurred.
+
+    `number` counts the batches within one `session`. A peer starts a new session when it is
+    restarted, or when it returns to a job that it had left.
     """
 
     job: bytes
@@ -155,7 +214,10 @@ class Completion(msgspec.Struct, array_like=True, frozen=True):
 
 
 def check_declaration(signed: Signed, job: bytes, epoch: int, leader: PeerId) -> Declaration:
-    """Return the declaration if this epoch's leader signed it. Raises RefusedError."""
+    """Return the declaration if `leader` signed it for this job and epoch.
+
+    Raises FencedError for another epoch, and RefusedError, BadSignature or CodecError otherwise.
+    """
     signer, declaration = open_signed(signed, DECLARATION_DOMAIN, Declaration)
     if declaration.job != job:
         raise RefusedError("the declaration belongs to another job")
@@ -164,14 +226,21 @@ def check_declaration(signed: Signed, job: bytes, epoch: int, leader: PeerId) ->
     if signer != leader:
         raise RefusedError("the declaration is not signed by the job's leader")
     if declaration.function_size > limits.FUNCTION_BYTES_MAX:
-        raise RefusedError("the function is over its bound")
+        raise RefusedError(
+            f"the function is over its bound: {declaration.function_size} bytes "
+            f"(at most {limits.FUNCTION_BYTES_MAX})"
+        )
     return declaration
 
 
 def check_grant(
     signed: Signed, giver: PeerId, to: PeerId, job: bytes, epoch: int
 ) -> tuple[Grant, list[TaskRange]]:
-    """Return the grant and its ranges. Raises RefusedError unless `giver` signed it for `to`."""
+    """Return a grant and its ranges if `giver` signed it for the peer `to`, in this job and epoch.
+
+    The grant must also refer to the arguments of every task in it. Raises FencedError for another
+    epoch, and RefusedError, BadSignature or CodecError otherwise.
+    """
     signer, grant = open_signed(signed, GRANT_DOMAIN, Grant)
     if signer != giver or grant.to != to:
         raise RefusedError("the grant is not from its sender, or not for this peer")
@@ -186,10 +255,10 @@ def check_grant(
             or segment.first < 0
             or segment.first + segment.count > limits.TASKS_MAX
         ):
-            raise RefusedError("a segment without tasks")
+            raise RefusedError(f"a segment without tasks: {segment.count} from {segment.first} on")
         ranges = covered.setdefault(segment.stage, [])
         if ranges and segment.first < ranges[-1][1]:
-            raise RefusedError("segments that overlap")
+            raise RefusedError(f"segments that overlap: {ranges[-1]} and one from {segment.first}")
         ranges.append((segment.first, segment.first + segment.count))
     works = [TaskRange(*work) for work in grant.works]
     for work in works:
@@ -198,5 +267,5 @@ def check_grant(
             if lo <= at < hi:
                 at = hi
         if not work.lo < work.hi <= at:
-            raise RefusedError("the grant names tasks without their arguments")
+            raise RefusedError(f"the grant names tasks without their arguments: {work}")
     return grant, works

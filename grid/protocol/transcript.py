@@ -1,7 +1,10 @@
-"""What a follower has shown of a job's output, so that it never goes on in another history of it.
+"""Hashes the part of a job's output that a user has already seen.
 
-A job may have two histories for a while: one of its majority, one of survivors who could not reach
-it. Whoever answers a follower compares what the follower has shown with what it has itself. No I/O.
+After a network partition, a job may run in two places for a while, and the two runs may print
+different output. A command such as `grid logs -f` must not show the start of one run's output
+followed by the rest of the other's. The command's peer therefore keeps a `Transcript` of each
+stream, and sends its hash with requests for more output. The answering peer compares the hash with
+its own output, and returns an error if they differ.
 """
 
 from __future__ import annotations
@@ -13,7 +16,9 @@ import msgspec
 
 DIGEST_BYTES = 16
 SPANS_MAX = 4
-"""Two streams, each with what was shown before this machine's peer was restarted and since."""
+"""The most spans in one request. Each of stdout and stderr may have two: one for the output shown
+before this machine's peer was restarted, and one for the output shown since.
+"""
 
 Span: TypeAlias = tuple[
     Annotated[int, msgspec.Meta(ge=1, le=2)],
@@ -21,32 +26,36 @@ Span: TypeAlias = tuple[
     Annotated[int, msgspec.Meta(ge=0, le=1 << 62)],
     Annotated[str, msgspec.Meta(max_length=2 * DIGEST_BYTES)],
 ]
-"""Stream (1: stdout, 2: stderr), first byte, end, BLAKE2b of the bytes between."""
+"""A piece of output that was shown: the stream (1 for stdout, 2 for stderr), the start and end
+offsets, and the BLAKE2b hash of the bytes between them.
+"""
 
 
 class Transcript:
-    """One stream as one follower shows it."""
+    """The running hash of the bytes of one output stream that one command has shown."""
 
     def __init__(self, fd: int, at: int = 0) -> None:
-        """at: the byte at which it begins; -1: the stream isn't wanted."""
+        """Start at byte `at` of the stream `fd`. An `at` of -1 means that the stream isn't
+        shown.
+        """
         self.fd = fd
         self.at = self._first = at
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
 
     def add(self, data: bytes) -> None:
-        """Take the next bytes."""
+        """Record that `data` was shown next."""
         self._hash.update(data)
         self.at += len(data)
 
     def spans(self) -> list[Span]:
-        """Return what was shown, as at most one span."""
-        return (
-            [(self.fd, self._first, self.at, self._hash.hexdigest())]
-            if self.at > self._first >= 0
-            else []
-        )
+        """Return a list with one span for all output shown so far, or an empty list if there is
+        none.
+        """
+        if self.at > self._first >= 0:
+            return [(self.fd, self._first, self.at, self._hash.hexdigest())]
+        return []
 
 
 def digest(data: bytes) -> str:
-    """Return what a span says of these bytes."""
+    """Return the hash that a span covering exactly `data` would have."""
     return hashlib.blake2b(data, digest_size=DIGEST_BYTES).hexdigest()

@@ -1,8 +1,9 @@
-"""Decides which machines of a grid should be updated, and says why in words for people.
+"""Decides which machines of a grid should be updated, and explains why to the user.
 
-A machine should be updated if it lacks a feature that another machine has, if another one runs a
-newer version, or if it speaks an older version of the protocol, so that the two can't talk at all.
-What machines say of themselves may be wrong, so only messages to people depend on this.
+A machine should be updated in three cases: it lacks a feature that another machine has, another
+machine runs a newer version, or its protocol is too old to talk to another machine at all. Machines
+report these facts about themselves and may be wrong, so the result is used only for advice to
+users.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from grid.protocol.features import ABILITIES
 WORD_CHARS_MAX: Final = 64
 """A name, version or feature that another machine reports is cut to this length."""
 FEATURES_MAX: Final = 64
-"""Features that are read of one machine. Each release adds a few."""
+"""The most features that are read from another machine's report. Each release adds only a few."""
 NAMED_MAX: Final = 8
-"""Machines or features that one sentence names. The rest are counted."""
+"""The most machines or features that one sentence lists by name. The rest are only counted."""
 HINT: Final = (
     "install the newest peergrid there, then restart its peer: grid leave, then grid join -d"
 )
@@ -32,21 +33,20 @@ class Release:
     id: str
     name: str
     version: str
-    """Empty if the machine has not said."""
+    """The version of peergrid, or "" if the machine has not reported it."""
     order: tuple[int, ...]
     """The version as a key that sorts from old to new."""
     protocol: int
     features: tuple[str, ...] | None
-    """None if there is no connection, and so no hello."""
+    """The machine's features, or None if they are unknown because it is not connected."""
 
 
 def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
-    """Return an entry for each machine that should be updated, this one first."""
+    """Return a JSON-ready entry for each machine that should be updated, this machine first."""
     machines = [own, *sorted(others, key=lambda each: (each.name, each.id))]
     newest = max(machines, key=lambda each: each.order)
-    offered = list(dict.fromkeys(name for each in machines for name in each.features or ()))[
-        :FEATURES_MAX
-    ]
+    all_features = dict.fromkeys(name for each in machines for name in each.features or ())
+    offered = list(all_features)[:FEATURES_MAX]
     found = []
     for machine in machines:
         missing = (
@@ -91,7 +91,7 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
 
 
 def _ability(feature: str) -> str:
-    """Return the words for a feature. Of one from a later release, only the name is known."""
+    """Return a phrase that describes a feature. A feature of a later release is only named."""
     return ABILITIES.get(feature) or f"use the feature {re.sub(r'[^ -~]', '?', feature)!r}"
 
 

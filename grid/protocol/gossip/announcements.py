@@ -1,9 +1,16 @@
-"""Signing and checking announcements of a job: only its leader may say how it stands.
+"""Signs and verifies announcements, in which a job's leader reports the job's state to all peers.
 
-In epoch 1 of the root branch that is the submitter's peer, whose key the spec names. A later
-leader, or that of another branch, shows a leader proof: a majority of its replicas, at least one of
-which is known here as a replica of the job, or shows by its lineage that it is one. Whether those
-are the right replicas, no signature shows: `grid.peer.jobs.leader_check` asks the known ones.
+Other peers forward announcements, so the receiver must check that the leader really signed one. The
+first leader is the peer that submitted the job, and its key is in the job's signed description (the
+spec).
+
+Any later leader was elected by the job's replicas, the peers that store its log. Its announcements
+include a leader proof, which holds the signatures of a majority of those replicas. At least one
+signer must already be known here as a replica. Alternatively, the leader can prove that it is one
+with its lineage, a chain of signatures that leads back to the spec.
+
+Signatures cannot show that the listed replicas are the current ones. For that,
+`grid.peer.jobs.leader_check` asks the replicas that this peer knows.
 """
 
 from __future__ import annotations
@@ -23,16 +30,19 @@ from grid.protocol.messages import Announcement
 
 ANNOUNCEMENT_DOMAIN: Final = "grid/news/1"
 NAME_BYTES_MAX: Final = 32
-"""Of a branch."""
+"""The longest name of a branch, which is one history of a job's log (see `branches.py`)."""
 
 
 def _signed(announcement: Announcement) -> bytes:
-    """The signed part: all but the lineage, which stands for itself."""
+    """Return the bytes that the leader signs. They omit the lineage, which has its own
+    signatures.
+    """
     return codec.encode(
         (
             job_id(announcement.spec.payload),
             announcement.spec.signature,
-            # any inviter can make another one, whose revocation would end the job
+            # The submitter's certificate chain is signed too. Otherwise any member that may invite
+            # could substitute a chain of its own, and then end the job by revoking that chain.
             announcement.spec.chain,
             announcement.epoch,
             announcement.leader,
@@ -49,7 +59,7 @@ def _signed(announcement: Announcement) -> bytes:
 
 
 def sign_announcement(announcement: Announcement, leader: Identity) -> Announcement:
-    """Return it with its leader's key and signature."""
+    """Return a copy of the announcement with the leader's signature and, if needed, its key."""
     assert announcement.leader == leader.id
     keyed = (
         announcement
@@ -62,7 +72,7 @@ def sign_announcement(announcement: Announcement, leader: Identity) -> Announcem
 
 
 def is_first(announcement: Announcement) -> bool:
-    """Of epoch 1 of the root branch: the spec alone says who leads it."""
+    """Return whether the announcement is from the job's first epoch, which its submitter leads."""
     return announcement.epoch == 1 and not announcement.branch.name
 
 
@@ -72,10 +82,12 @@ def check_announcement(
     known: Iterable[bytes] = (),
     believed: Announcement | None = None,
 ) -> None:
-    """Return if the job's leader signed it; raise RefusedError, FencedError, BadSignature if not.
+    """Raise RefusedError, FencedError or BadSignature unless the job's leader signed
+    `announcement`.
 
-    spec: the job's, verified. known: peers that accepted leader proofs name as the job's replicas.
-    believed: an announcement accepted before; the same leader proof is not verified again.
+    The caller must have verified `spec`. `known` holds the replicas named by leader proofs that
+    were accepted earlier. `believed` is an announcement that was accepted earlier; if it has the
+    same leader proof, the proof is not verified again.
     """
     _check_branch(announcement.branch)
     if is_first(announcement):
@@ -114,11 +126,16 @@ def _check_leader_proof(announcement: Announcement, spec: JobSpec, known: Iterab
 def _check_branch(branch: Branch) -> None:
     names = (branch.name, *branch.ancestors)
     if len(branch.ancestors) > DEPTH_MAX or any(len(name) > NAME_BYTES_MAX for name in names):
-        raise RefusedError("a branch that is named beyond measure")
+        raise RefusedError(
+            f"a branch has {len(branch.ancestors)} ancestors (at most {DEPTH_MAX}) and names of up "
+            f"to {max(map(len, names))} bytes (at most {NAME_BYTES_MAX})"
+        )
     if path(branch)[0] or branch.name in branch.ancestors:
         raise RefusedError("a branch that doesn't come from the root, or that comes from itself")
 
 
 def leadership(announcement: Announcement) -> tuple[bytes, int, bytes]:
-    """Return the branch's name, the epoch and the leader."""
+    """Return the (branch name, epoch, leader) that identifies an announcement's term of
+    leadership.
+    """
     return announcement.branch.name, announcement.epoch, announcement.leader

@@ -1,10 +1,15 @@
-"""What a peer knows of the grid's jobs from its neighbours' announcements.
+"""A peer's table of the grid's jobs, with the latest announcement of each.
 
-Rules: an announcement replaces what is known of a job only if it wins over it (`branches.wins`),
-and is then passed on once. A finished job stays known, so that its outcome can be asked for; only
-another outcome that wins replaces its outcome, and those that lost are remembered as conflicts. The
-table is bounded: ended jobs go first, then those longest unheard of. The caller has verified spec
-and announcement.
+The peer that leads a job regularly announces the job's state, and peers forward announcements to
+each other. The table is used to find jobs that have work, and peers to ask about a job. The caller
+must verify an announcement before it is stored here.
+
+After a network partition, a job may have several histories, called branches, each with its own
+leader. `branches.wins` decides whether an announcement replaces the stored one.
+
+A job that has ended stays in the table, so that users can ask for its outcome. Only the outcome of
+a winning branch can replace that outcome, and losing outcomes are remembered as conflicts. When the
+table is full, ended jobs are evicted first, and then the jobs that have been silent longest.
 """
 
 from __future__ import annotations
@@ -22,15 +27,19 @@ from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement
 
 CONFLICTS_MAX: Final = 4
-"""Outcomes of other branches remembered per job; each cost a majority lost and found again."""
+"""The most conflicting outcomes that are remembered for one job. They are rare, because each takes
+a partition that separates some of the job's machines from the majority.
+"""
 ENDS_TOLD_MAX: Final = 64
-"""Ends of branches that a neighbour is told when it connects."""
+"""The most announcements of ended branches that are sent to a peer when it connects."""
 VOTERS_KNOWN_MAX: Final = 64
-"""Peers remembered as replicas of one job: two groups of the largest size."""
+"""The most peers that are remembered as storing one job's log. This is two groups of maximum
+size.
+"""
 
 
 def standing(announcement: Announcement) -> Standing:
-    """Return what decides which of two announcements wins."""
+    """Return the parts of an announcement that `branches.wins` compares."""
     return (
         announcement.branch,
         announcement.epoch,
@@ -41,7 +50,7 @@ def standing(announcement: Announcement) -> Standing:
 
 @dataclass(frozen=True, slots=True)
 class Conflict:
-    """An outcome of another branch than the one that is shown."""
+    """The outcome of a job on a branch that lost against the branch that users see."""
 
     branch: bytes
     state: str
@@ -50,41 +59,47 @@ class Conflict:
 
 @dataclass(slots=True)
 class Entry:
-    """One known job. `voters`: its accepted replicas, the latest first."""
+    """Everything that the table knows about one job."""
 
     spec: JobSpec
     announcement: Announcement
     heard_s: float
+    """The time at which the stored announcement arrived."""
     voters: tuple[bytes, ...] = ()
+    """The peers that accepted announcements name as storing the job's log, most recent first."""
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
-    """A peer that has the outcome said so; nobody may be left to sign an announcement of it."""
+    """True if a peer that stores the outcome has reported that the job ended. This is needed
+    because no leader may be left to announce the end.
+    """
     chain: Chain = ()
-    """The submitter's, as verified with the first announcement. That of later ones is not."""
+    """The submitter's certificate chain from the first announcement. It is kept because the chains
+    in later announcements are not verified.
+    """
     helpers: set[PeerId] = field(default_factory=set)
-    """Members that have shown that they were granted tasks."""
+    """The peers that have proved to this peer that they were given tasks of the job."""
 
     def __post_init__(self) -> None:
         self.chain = self.announcement.spec.chain
 
     @property
     def leader(self) -> PeerId:
-        """Who led it when last heard of."""
+        """The job's leader according to the latest announcement."""
         return PeerId(self.announcement.leader)
 
     @property
     def live(self) -> bool:
-        """Not known to be over."""
+        """True unless the job is known to have ended."""
         return not self.over and self.announcement.state not in FINAL
 
     @property
     def conflict(self) -> Conflict | None:
-        """An outcome that contradicts the one shown; None while there is none."""
+        """An outcome that contradicts the job's accepted outcome, or None."""
         return None if self.live or not self.conflicts else self.conflicts[0]
 
     @property
     def holders(self) -> tuple[PeerId, ...]:
-        """Peers that most likely hold the job: its leader, its replicas, the latest known first."""
+        """The peers that most likely store the job: its leader, then its replicas, newest first."""
         first = (first_leader(self.spec), *self.spec.replicas)
         return tuple(
             PeerId(peer) for peer in dict.fromkeys((self.announcement.leader, *self.voters, *first))
@@ -92,7 +107,9 @@ class Entry:
 
 
 class JobBoard:
-    """The job table. `listeners` are called after each change with the job's id."""
+    """The table of jobs. Each of `listeners` is called with a job's id when `hear` changes its
+    entry.
+    """
 
     def __init__(self) -> None:
         self.listeners: list[Callable[[JobId], None]] = []
@@ -103,20 +120,20 @@ class JobBoard:
         return len(self._entries)
 
     def get(self, job: JobId) -> Entry | None:
-        """None for a job never heard of."""
+        """Return a job's entry, or None if the job is unknown."""
         return self._entries.get(job)
 
     def entries(self) -> list[tuple[JobId, Entry]]:
-        """All known jobs."""
+        """Return the id and entry of every known job."""
         return list(self._entries.items())
 
     def spec(self, job: JobId) -> JobSpec | None:
-        """The verified spec of a known job: spares verifying it again with each announcement."""
+        """Return a known job's verified description, which the caller need not verify again."""
         entry = self._entries.get(job)
         return entry.spec if entry else None
 
     def is_newer(self, job: JobId, announcement: Announcement) -> bool:
-        """Would `hear` take it?"""
+        """Return whether `announcement` would replace the job's stored announcement."""
         known = self._entries.get(job)
         if known is None:
             return True
@@ -125,7 +142,9 @@ class JobBoard:
         return wins(standing(announcement), standing(known.announcement))
 
     def is_conflict(self, job: JobId, announcement: Announcement) -> bool:
-        """Is it an outcome of another branch than the known one, and not known yet?"""
+        """Return whether `announcement` is a new outcome from a branch other than the stored
+        one.
+        """
         known = self._entries.get(job)
         if (
             known is None
@@ -136,9 +155,10 @@ class JobBoard:
         return all(conflict.branch != announcement.branch.name for conflict in known.conflicts)
 
     def hear(self, job: JobId, spec: JobSpec, announcement: Announcement, now_s: float) -> bool:
-        """Return whether it is new: then pass it on.
+        """Store a verified announcement. Return True if it is new, and so should be forwarded.
 
-        Only new ones show that the leader lives: others may repeat what a dead one said.
+        A repeated announcement does not update `heard_s`. Any peer may repeat the last announcement
+        of a dead leader, so only a newer one shows that the leader is alive.
         """
         known = self._entries.get(job)
         if known is None:
@@ -172,19 +192,22 @@ class JobBoard:
         known.conflicts = tuple(
             each for each in known.conflicts if each.branch != announcement.branch.name
         )
-        known.voters = tuple(dict.fromkeys((*announcement.proof.voters, *known.voters)))[
-            :VOTERS_KNOWN_MAX
-        ]
+        voters = dict.fromkeys((*announcement.proof.voters, *known.voters))
+        known.voters = tuple(voters)[:VOTERS_KNOWN_MAX]
         known.announcement, known.heard_s, known.over = announcement, now_s, False
 
     def close(self, job: JobId) -> None:
-        """The job is over, whatever its last announcement says, until there is a newer one."""
+        """Mark a job as ended, whatever its announcement says, until a newer announcement
+        arrives.
+        """
         known = self._entries.get(job)
         if known is not None:
             known.over = True
 
     def ended_branches(self) -> list[Announcement]:
-        """Return how jobs ended that had lost a majority of their replicas, the latest ones."""
+        """Return the final announcements of recent jobs that ended on a branch other than the
+        root.
+        """
         ends = [
             entry.announcement
             for entry in self._entries.values()
@@ -193,7 +216,9 @@ class JobBoard:
         return [end for end in ends if end.branch.name][-ENDS_TOLD_MAX:]
 
     def live(self, now_s: float) -> list[tuple[JobId, Entry]]:
-        """Jobs that may have work: not over, heard of lately."""
+        """Return the jobs that may have work, because they are running and were announced
+        recently.
+        """
         return [
             (job, entry)
             for job, entry in self._entries.items()

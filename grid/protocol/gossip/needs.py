@@ -1,13 +1,16 @@
-"""The features that jobs need, as far as this peer knows them.
+"""Tracks the optional protocol features that each job needs, as far as this peer knows them.
 
-A job needs a feature from its spec on (`JobSpec.needs`), or from the moment when its script first
-uses it. A spec is signed and can't change, so needs of the second kind are kept in this table. A
-peer learns of them from its replica of the job's log, from the script that it runs, and from
-whoever grants it tasks. Needs only ever grow.
+The machines of a grid may run different releases, so a job that uses a new feature must stay off
+machines that lack it. Features that are known at submission are listed in the job's signed
+description (`JobSpec.needs`). That description cannot change, so a feature that the script first
+uses while it runs is recorded in this table instead. A peer learns of such a need from its copy of
+the job's log, from the script itself, or from the peer that gives it tasks. A need is never
+withdrawn.
 
-The table is keyed by the spec and not by the job's id, because all the code that asks whether a
-peer may run a job asks with the spec. One check (`grid.peer.policy.access`) therefore keeps a peer
-that lacks a feature from being a replica, a successor or a helper. No I/O.
+The table is looked up by a job's description rather than its id, because that is what the code has
+at hand when it asks whether a peer may run a job. A single check in `grid.peer.policy.access` can
+thus keep a peer that lacks a feature from storing the job's log, leading the job or running its
+tasks.
 """
 
 from __future__ import annotations
@@ -20,8 +23,9 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobSpec
 
 JOBS_MAX: Final = 4_096
-"""The needs of this many jobs are remembered. The job that nobody has asked about for longest is
-forgotten first, and a job that is replicated or helped here is asked about all the time."""
+"""The most jobs in the table. The least recently used job is evicted first. Jobs that this peer
+works on are looked up constantly, so they stay.
+"""
 
 
 class NeedTable:
