@@ -1,5 +1,13 @@
-"""The Kademlia network by which peers find each other. It knows nothing of jobs.
+"""The distributed hash table (DHT) through which the peers of a grid find each other.
 
-Start with `node.py`, which builds the parts. `core/` has identities, certificates, invites and
-signed records.
+The DHT is a Kademlia network that accepts only members of the grid and stores small signed records.
+It knows nothing about jobs. Start with `node.py`.
+
+- `node.py` is the interface that the rest of the program uses.
+- `core/` defines keys, certificates, invites, records and the datagram format, without I/O.
+- `kademlia/` implements the protocol: requests, routing, lookups and storage.
+- `invites.py` publishes and finds the records that make invites valid.
+- `discovery.py` finds members on the local network.
+- `network.py` wraps sockets, and `address.py` formats and parses addresses.
+- `supervision.py` keeps an exception in one background task from ending the others.
 """

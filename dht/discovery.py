@@ -1,16 +1,17 @@
-"""Finds members of this grid on the local network, wherever a router has put them: by multicast DNS
-and, where that is blocked, by asking around.
+"""Finds members of this grid on the local network, even after DHCP has changed their addresses.
 
-Rules this file keeps:
+The daemon announces itself and looks for other peers with multicast DNS. Some networks block
+multicast, so a peer that has lost all its contacts also scans its own subnet.
 
-- strangers learn that a peer is here and its port, not whose it is: the grid is named by a hash
-  that takes the grid's id to compute, the machine not at all;
-- what is found is an address, no more: the DHT asks who is there, and believes members only;
-- anybody can announce anything, so only addresses in private networks, or the machine's own, are
-  asked;
-- zeroconf runs in a thread of its own, with its own event loop; nothing here awaits anything of it;
-- only a peer that is alone, and once was not, asks around: one address at a time, in private
-  networks that its machine is in.
+- An announcement reveals only that a peer exists and on which port. The grid appears as a hash that
+  cannot be computed without the grid's id, and the machine's name does not appear.
+- Discovery yields only addresses. The DHT then checks that a member of the grid answers there.
+- Any machine can announce any address, so only addresses in private ranges or in this machine's own
+  networks are contacted.
+- The zeroconf library runs in its own thread with its own event loop, and this module never awaits
+  its coroutines.
+- A peer scans only if it has no contacts but knows addresses of other machines from earlier. It
+  tries one address at a time, and only in private networks to which its machine belongs.
 """
 
 from __future__ import annotations
@@ -39,28 +40,28 @@ PRIVATE: Final = (
     IPv4Network("192.168.0.0/16"),
 )
 LOOK_S: Final = 5.0
-"""Between two looks at this machine's own addresses: they change with the network it is in."""
+"""The interval between checks of this machine's own addresses, which change with its network."""
 FOUND_MAX: Final = 256
-"""Announced peers that are remembered: the newest, so that a stranger's flood has no lasting
-effect.
+"""The most announced peers that are remembered. The oldest are evicted, so a flood of false
+announcements has no lasting effect.
 """
 ADDRESSES_MAX: Final = 16
-"""Of one announced peer. A machine with containers has a dozen."""
+"""The most addresses kept for one announced peer. A machine with containers can have a dozen."""
 MEET_S: Final = 30.0
-"""Between two tries to meet announced peers that did not answer."""
+"""The interval between attempts to contact announced peers that have not answered."""
 ALONE_S: Final = 30.0
-"""For others to be found by multicast, or where they were, before a peer asks around."""
+"""The wait before a scan, which gives multicast and the saved addresses time to find a peer."""
 ASK_AGAIN_S: Final = 600.0
-"""Between two rounds of asking around. A round of 254 addresses takes three minutes."""
+"""The pause between two scans. A scan of 254 addresses takes about three minutes."""
 PREFIX_MIN: Final = 24
-"""Of a larger network only the part around the own address is asked."""
+"""A scan of a larger network covers only the /24 that contains this machine's address."""
 PORTS_MAX: Final = 2
-"""Ports asked for: those at which most known peers served."""
+"""The number of ports that a scan tries. It picks the ports that most known peers used."""
 log = logging.getLogger(__name__)
 
 
 class Discovery:
-    """One peer's. `run` it beside its node."""
+    """Local discovery for one peer. Run `run` concurrently with `Node.run`."""
 
     def __init__(
         self,
@@ -69,8 +70,11 @@ class Discovery:
         node: Node,
         unknown: Callable[[Address], Awaitable[object]],
     ) -> None:
-        """unknown: called with an address at which a peer of this grid was announced, and no other
-        member answers: it may be a copy of this machine.
+        """Prepare discovery for a peer that listens at `listening`.
+
+        `unknown` is called with each announced address of this grid at which no other member
+        answers. The caller can then check whether a clone of this machine, with the same key, runs
+        there.
         """
         self._unknown = unknown
         self._host, self._port = listening
@@ -78,18 +82,19 @@ class Discovery:
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
         self._own: list[IPv4Interface] = []
         self._found: dict[str, list[Address]] = {}
-        self._news = trio.Event()
+        self._announced = trio.Event()
 
     async def run(self) -> None:
         """Announce this peer and look for others, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._meet)
-            nursery.start_soon(self._ask_around)
+            nursery.start_soon(self._scan)
             while True:
                 own = self._own = self._own_addresses()
                 zeroconf = await self._announce([str(each.ip) for each in own]) if own else None
                 try:
-                    while self._own_addresses() == own:  # noqa: ASYNC110 - nobody tells: it is a look at interfaces
+                    # No event reports a change of the network interfaces, so they are polled.
+                    while self._own_addresses() == own:  # noqa: ASYNC110
                         await trio.sleep(LOOK_S)
                 finally:
                     if zeroconf is not None:
@@ -97,7 +102,9 @@ class Discovery:
                             await trio.to_thread.run_sync(zeroconf.close)
 
     def _own_addresses(self) -> list[IPv4Interface]:
-        """Return where this peer serves, each address with its network."""
+        """Return the non-loopback IPv4 addresses on which this peer listens, with their
+        networks.
+        """
         import ifaddr
 
         ips = [ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
@@ -111,7 +118,10 @@ class Discovery:
     # ---- multicast DNS ----
 
     async def _announce(self, addresses: list[str]) -> Zeroconf | None:
-        """Announce this peer and note others, until what is returned is closed."""
+        """Start announcing this peer and browsing for others. Close the returned object to stop.
+
+        Return None if multicast DNS cannot be started.
+        """
         from zeroconf import (
             Error,
             IPVersion,
@@ -124,11 +134,13 @@ class Discovery:
         token, own = trio.lowlevel.current_trio_token(), f"{self._tag}-{secrets.token_hex(6)}"
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
-            """Called in zeroconf's thread, which an error would end and a question to the network
-            hold up.
+            """Pass a changed announcement on to trio.
+
+            This function runs in zeroconf's thread. An exception would end that thread and a
+            network query would block it, so the function reads only from zeroconf's cache.
             """
             if name.startswith(self._tag) and not name.startswith(own):
-                with suppress(Error):  # an illegal name
+                with suppress(Error):  # zeroconf raises this for an invalid name.
                     info = ServiceInfo(service_type, name)
                     if state_change is not ServiceStateChange.Removed:
                         info.load_from_cache(zeroconf)
@@ -140,7 +152,7 @@ class Discovery:
                     )
 
         def start() -> Zeroconf:
-            """Takes a second."""
+            """Start zeroconf. This blocks for about a second."""
             zeroconf = Zeroconf(interfaces=addresses)
             try:
                 ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
@@ -168,21 +180,21 @@ class Discovery:
         )
 
     def _note(self, name: str, addresses: list[Address]) -> None:
-        """Take in where an announced peer is; no addresses: it has gone."""
+        """Record the addresses of an announced peer. An empty list means that the peer has left."""
         self._found.pop(name, None)
         if addresses:
             if len(self._found) == FOUND_MAX:
                 del self._found[next(iter(self._found))]
             self._found[name] = addresses
-            self._news.set()
+            self._announced.set()
 
     async def _meet(self) -> None:
-        """Ask announced peers that aren't known here who they are."""
+        """Contact the announced peers that are not in the routing table yet, until cancelled."""
         while True:
-            self._news = trio.Event()
+            self._announced = trio.Event()
             asked: set[str] = set()
-            # The newest first, also if it comes meanwhile: a stranger's false ones take a second
-            # each.
+            # Each false announcement costs about a second. Always take the newest announcement
+            # next, so that a backlog of false ones does not delay a real peer.
             while name := next((name for name in reversed(self._found) if name not in asked), ""):
                 asked = asked.intersection(self._found) | {name}
                 for address in (addresses := self._found[name]):
@@ -190,11 +202,11 @@ class Discovery:
                     if not known.intersection(addresses) and await self._node.add(address) is None:
                         await self._unknown(address)
             with trio.move_on_after(MEET_S):
-                await self._news.wait()
+                await self._announced.wait()
 
-    # ---- asking around ----
+    # ---- scanning the subnet ----
 
-    async def _ask_around(self) -> None:
+    async def _scan(self) -> None:
         known = [port for host, port in self._node.known if not host.startswith("127.")]
         ports = sorted(set(known), key=lambda port: (-known.count(port), port))[:PORTS_MAX]
         while ports:

@@ -1,8 +1,12 @@
-"""Invites in the DHT: the grant behind each, so that any member can admit a joiner.
+"""Publishes the grants of invites in the DHT, so that members other than the inviter can admit.
 
-A grant lies under the id of the invite's key. It is stored without its chain, which would not fit a
-datagram: every holder has the chain of each record's issuer and shows it to the reader, who puts
-the two together and verifies them as one. Uses are counted in the roster (`dht.core.roster`).
+A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). It is
+stored as a record under the id of the invite's public key. The inviter's certificate chain would
+not fit into the same datagram, so it is left out. Every peer that stores a record also keeps the
+chain of the record's issuer, so a reader fetches the chain from that peer and verifies the grant
+with it.
+
+The uses of an invite are counted by `dht.core.roster`, not here.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ GRANT_KIND = "grant"
 
 
 def invite_key(public: bytes) -> PeerId:
-    """Where the records of the invite with this public key lie."""
+    """Return the DHT key for the grant of the invite that has this public key."""
     return peer_id(public)
 
 
@@ -38,12 +42,12 @@ def _decoded_grant(record: Record) -> Grant:
 
 
 def register(node: Node) -> None:
-    """Have this node refuse malformed grants. Call it once, before `run`."""
+    """Make `node` refuse malformed grants. Call this function once, before `Node.run`."""
     node.validate(GRANT_KIND, _check_grant_record)
 
 
 async def publish_grant(node: Node, grant: Grant) -> int:
-    """Store a grant of this node's own until it expires; return how many peers acknowledged it."""
+    """Publish this node's own grant until it expires. Return how many peers acknowledged it."""
     if grant.chain[-1].key != node.membership.identity.public:
         raise MembershipError("only the inviter can publish its grant")
     value = encode(msgspec.structs.replace(grant, chain=()))
@@ -53,12 +57,12 @@ async def publish_grant(node: Node, grant: Grant) -> int:
 
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """Return the valid grant behind the invite with this public key and these terms, or None."""
+    """Search the DHT for the valid grant with this public key and these terms, or return None."""
     return _valid_grant(node, await node.lookup(invite_key(public), GRANT_KIND), public, terms)
 
 
 def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """The same, from this node's own records."""
+    """Return the valid grant with this public key and these terms from local storage, or None."""
     return _valid_grant(node, node.held(invite_key(public), GRANT_KIND), public, terms)
 
 

@@ -1,13 +1,12 @@
-"""The network as the peers see it: datagrams and streams behind one interface, and its real form on
-trio sockets.
+"""An interface for UDP and TCP sockets, and its implementation with trio.
 
-Rules this file keeps:
+The DHT and the transport between peers open their sockets only through `Network`, so tests can
+substitute an in-memory network (`simulations.doubles.network`).
 
-- nothing above this file touches a socket, so the in-memory twin (`simulations.doubles.network`)
-  can stand in for all of it;
-- one port number serves TCP and UDP: when port 0 is asked for, the number given is free for the
-  other protocol too;
-- a datagram that can't be sent is a lost datagram; a stream that can't be opened is an `OSError`.
+- A peer uses the same port number for TCP and UDP. If the caller asks for port 0, the chosen port
+  is therefore free for both protocols.
+- A datagram that cannot be sent is treated as lost, without an error. A stream that cannot be
+  opened raises `OSError`.
 """
 
 from __future__ import annotations
@@ -26,16 +25,20 @@ from trio.abc import HalfCloseableStream
 from dht.address import Address as Address
 
 DATAGRAM_BYTES_MAX = 1_400
-"""Largest datagram: fits Ethernet, PPPoE and WireGuard without fragments."""
+"""The size of the largest datagram. It avoids fragmentation on Ethernet, PPPoE and WireGuard."""
 RECEIVE_BUFFER_BYTES = 2_048
-"""More than the largest datagram of ours; longer ones arrive cut and fail their signature."""
+"""The buffer exceeds every valid datagram. A longer datagram is truncated and then rejected."""
 SOCKET_BUFFER_BYTES = 1 << 20
-"""Kernel buffer of the datagram socket: bursts of replies must not be lost meanwhile."""
+"""The size of the kernel's UDP buffers, which must hold a burst of replies while the peer is
+busy.
+"""
 RECEIVED_AT_ONCE_MAX = 32
-"""Datagrams read in one turn of the event loop, which costs more than dropping one of a flood."""
+"""The most datagrams that are read in one turn of the event loop. Batching matters during a flood,
+because a turn of the loop costs more than dropping a datagram.
+"""
 LISTEN_BACKLOG = 256
 PORT_TRIES_MAX = 64
-"""Tries to find a port number that is free for both protocols."""
+"""The most attempts to find a port number that is free for both TCP and UDP."""
 
 
 class DatagramSocket(Protocol):
@@ -45,7 +48,7 @@ class DatagramSocket(Protocol):
     def address(self) -> Address: ...
 
     async def send_to(self, data: bytes, address: Address) -> None:
-        """Send, or lose silently: datagrams promise nothing. Never raises `OSError`."""
+        """Send a datagram. A failure counts as a lost datagram and never raises `OSError`."""
 
     async def receive_from(self) -> tuple[bytes, Address]:
         """Return the next datagram and its sender's address. Raises `trio.ClosedResourceError`."""
@@ -60,17 +63,20 @@ class Listener(Protocol):
     def address(self) -> Address: ...
 
     async def accept(self) -> tuple[HalfCloseableStream, Address]:
-        """The next stream and its peer's address. Raises `trio.ClosedResourceError` once closed."""
+        """Return the next connection and its remote address.
+
+        Raises `trio.ClosedResourceError` if the listener is closed.
+        """
 
     async def aclose(self) -> None: ...
 
 
 class Network(abc.ABC):
-    """Where sockets come from."""
+    """A factory for sockets."""
 
     @abc.abstractmethod
     async def open_datagram(self, address: Address) -> DatagramSocket:
-        """Bind. Raises `OSError` (EADDRINUSE when the port is taken)."""
+        """Bind a datagram socket. Raises `OSError` (EADDRINUSE if the port is taken)."""
 
     @abc.abstractmethod
     async def listen_stream(self, address: Address) -> Listener:
@@ -78,7 +84,7 @@ class Network(abc.ABC):
 
     @abc.abstractmethod
     async def open_stream(self, address: Address) -> HalfCloseableStream:
-        """Connect; bound the wait with a cancel scope. Raises `OSError`."""
+        """Connect to `address`. Raises `OSError`. The caller must set its own timeout."""
 
 
 class RealDatagramSocket:
@@ -96,7 +102,7 @@ class RealDatagramSocket:
         except (OSError, ValueError, OverflowError, UnicodeError) as error:
             if isinstance(error, OSError) and error.errno == errno.EBADF:
                 raise trio.ClosedResourceError from None
-            # unreachable, unresolvable, or a nonsense address: as good as lost
+            # The address is unreachable, unresolvable or invalid. Treat the datagram as lost.
             self.send_failures += 1
 
     async def receive_from(self) -> tuple[bytes, Address]:
@@ -106,7 +112,8 @@ class RealDatagramSocket:
             except OSError as error:
                 if error.errno == errno.EBADF:
                     raise trio.ClosedResourceError from None
-                # an ICMP error of an earlier send; says nothing that a missing reply doesn't
+                # This is an ICMP error for an earlier datagram. The sender of that datagram will
+                # notice the missing reply anyway.
                 continue
             with contextlib.suppress(OSError):
                 self._receive_waiting()
@@ -114,8 +121,9 @@ class RealDatagramSocket:
         return data, _address(sender)
 
     def _receive_waiting(self) -> None:
-        """Read on without waiting, for which trio's sockets have no method. Raises OSError at the
-        end.
+        """Read the datagrams that have already arrived. Raises OSError when none is left.
+
+        trio's sockets have no non-blocking receive method, so this uses a duplicate of the socket.
         """
         if (fd := self._socket.fileno()) >= 0:
             with stdlib_socket.fromfd(fd, self._socket.family, self._socket.type) as plain:
@@ -140,7 +148,7 @@ class RealListener:
             stream = await self._listener.accept()
             try:
                 peer = _address(stream.socket.getpeername())
-            except OSError:  # gone before we looked
+            except OSError:  # The client has already disconnected.
                 await trio.aclose_forcefully(stream)
                 continue
             return stream, peer
@@ -150,7 +158,7 @@ class RealListener:
 
 
 class RealNetwork(Network):
-    """UDP and TCP of this machine."""
+    """The operating system's UDP and TCP sockets."""
 
     async def open_datagram(self, address: Address) -> RealDatagramSocket:
         sock = await _bind(address, socket.SOCK_DGRAM, socket.SOCK_STREAM)
@@ -164,7 +172,7 @@ class RealNetwork(Network):
         return RealListener(sock)
 
     async def open_stream(self, address: Address) -> trio.SocketStream:
-        return await trio.open_tcp_stream(*address)  # SocketStream sets NODELAY itself
+        return await trio.open_tcp_stream(*address)  # trio sets TCP_NODELAY itself.
 
 
 def _address(name: tuple[object, ...]) -> Address:
@@ -172,7 +180,7 @@ def _address(name: tuple[object, ...]) -> Address:
 
 
 async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketType:
-    """Return a bound socket of `kind`; any port it picks is free for `other_kind`, too."""
+    """Return a bound socket of type `kind`. For port 0, pick a port also free for `other_kind`."""
     host, port = address
     found = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
     family, name = found[0][0], found[0][4]

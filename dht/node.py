@@ -1,11 +1,16 @@
-"""The node: what the rest of the program knows of the DHT, on trio.
+"""`Node`, the interface through which the daemon uses the distributed hash table (DHT).
 
-Rules this file keeps:
+A node finds other members of the grid by their ids, and it publishes and looks up small signed
+records. A contact is another peer's public key and UDP address. A record is stored on the peers
+whose ids are nearest to its key. Large grids store a second set of copies near the key's bitwise
+complement, and these two ids are called the key's places.
 
-- every task lives in the nursery of `run`; when that ends, nothing is left, and the others were
-  told goodbye;
-- what is returned was verified: contacts answered, records are valid and of members;
-- what the caller publishes is bounded and renewed until its lifetime ends or it is withdrawn.
+- All background tasks run inside `Node.run`. When it ends, no task is left, and the nearest
+  contacts have been notified that this peer is leaving.
+- Results are verified. A returned contact has proven its address, and a returned record has a valid
+  signature by a member.
+- A published record is stored again periodically until it expires or is withdrawn. The number of
+  published records is bounded.
 """
 
 from __future__ import annotations
@@ -32,44 +37,47 @@ from dht.kademlia.rpc import Rpc, Unanswered
 from dht.kademlia.saved import SavedContacts
 from dht.kademlia.storage import Storage
 from dht.kademlia.tuning import Tuning
-from dht.kademlia.upkeep import REPLICAS, GroupRepair, places
+from dht.kademlia.upkeep import REPLICAS, Upkeep, places
 from dht.network import Address, Network
 from dht.supervision import Overseer
 
 __all__ = ["Contact", "Node", "Unanswered"]
 
 PUBLISHED_MAX = 500
-"""Records one node keeps publishing; a little under an issuer's share at any holder."""
+"""The most records that one node publishes. It is just below other peers' quota for one issuer."""
 REPUBLISH_S_MIN = 30.0
 REPUBLISH_TICK_S = 5.0
 REPUBLISHED_PER_TICK = 16
 LOOKUP_TRIES = 2
-"""A lookup that nobody answered is repeated: in a grid of two, three lost datagrams do that."""
+"""A lookup that gets no answer is repeated, because in a grid of two peers it takes only three lost
+datagrams to cause that.
+"""
 OTHER_PLACE_S = 1.0
-"""When one place of a key has given records, a lookup waits so long for the other: it may be
-stalling.
+"""After one place of a key has returned records, a lookup waits only this long for the other place,
+whose peers may be stalling on purpose.
 """
 WIDER_MAX = 64
-"""Contacts asked for a peer that those nearest to it don't name."""
+"""The most contacts in the second, wider search that `locate` makes if the first finds nothing."""
 GOODBYES_MAX = 64
 GOODBYE_S_MAX = 0.5
-"""How long leaving may take: sending some datagrams."""
+"""The time limit for notifying contacts at shutdown."""
 
 
 @dataclass
 class _Published:
     record: Record
-    until_s: float  # unix time
-    due_s: float  # monotonic
+    until_s: float  # The Unix time at which publishing stops.
+    due_s: float  # The monotonic time at which the record is stored again.
     pause_s: float = REPUBLISH_S_MIN
 
 
 class Node:
-    """One peer's place in the DHT.
+    """One peer's DHT node.
 
-    `rng` decides tokens and message ids: outside tests `random.SystemRandom()`. `clock` gives unix
-    time in seconds. `info` gives what `ask_info` shows of this peer, up to 1 KiB. `polite`: whether
-    `run` says goodbye when it ends.
+    `rng` generates address tokens and message ids, so outside tests it must be
+    `random.SystemRandom()`, the default. `clock` returns the Unix time in seconds. `info` returns
+    up to 1 KiB that describe this peer, which other peers get from `ask_info`. `state_path` is the
+    file in which contacts are saved across restarts.
     """
 
     def __init__(
@@ -88,8 +96,9 @@ class Node:
         self.membership = membership
         self.ready = trio.Event()
         self.known: list[Address] = []
-        """Where others were when `run` began."""
+        """The bootstrap addresses and the saved contacts' addresses with which `run` started."""
         self.polite = True
+        """If true, `run` notifies the nearest contacts when it ends."""
         self._network = network
         self._address = address
         self._advertise = advertise
@@ -97,14 +106,16 @@ class Node:
         self.clock = clock
         self._info = info
         self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
-        """Returns what one asker is shown in place of `info`, or None."""
+        """A function that returns a description for one particular requester, or None to use
+        `info`.
+        """
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)
         self._storage = Storage(membership.identity.id, clock)
         self._published: dict[tuple[bytes, str], _Published] = {}
         self._running: Protocol | None = None
 
-    # life
+    # ---- starting and stopping ----
 
     async def run(
         self,
@@ -112,12 +123,14 @@ class Node:
         bootstrap: Sequence[Address] = (),
         task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled; `started` gets the bound address.
+        """Serve until cancelled. The bound address is passed to `task_status.started`.
 
-        Tries all `bootstrap` addresses and the contacts saved by an earlier run, any of which may
-        be dead, and goes on trying while alone. `ready` is set at the first contact's answer, or
-        when nobody answered in the first round. Raises `OSError` when the address can't be bound,
-        `MembershipError` when the own certificate isn't valid.
+        The node tries all `bootstrap` addresses and the contacts that a previous run saved, and it
+        keeps trying while it has no contact. `ready` is set when the first of them answers, or when
+        the first round ends without an answer.
+
+        Raises `OSError` if the address cannot be bound, and `MembershipError` if this peer's own
+        certificate is invalid.
         """
         self.membership.check(self.membership.chain, self.clock())
         socket = await self._network.open_datagram(self._address)
@@ -126,7 +139,7 @@ class Node:
             protocol = self._protocol_at(socket.address)
             protocol.attach(Rpc(self.membership, socket, self._rng, protocol.handle))
             self.known = [*bootstrap, *(contact.address for contact in self._saved.load())]
-            upkeep = GroupRepair(protocol, self._tuning, self.known, self.ready)
+            upkeep = Upkeep(protocol, self._tuning, self.known, self.ready)
             self._running = protocol
             async with trio.open_nursery() as nursery:
                 parts = Overseer(nursery)
@@ -164,7 +177,7 @@ class Node:
                     ):
                         await protocol.rpc.tell(contact, Kind.BYE)
                 except trio.ClosedResourceError:
-                    pass  # the host is gone, and with it whom we would tell
+                    pass  # The socket is already closed, so no contact can be notified.
 
     async def _save(self) -> None:
         self._saved.save(self._protocol.router)
@@ -177,18 +190,23 @@ class Node:
 
     @property
     def counters(self) -> Counter[str]:
-        """What was received, sent and dropped, by reason; for `grid doctor` and tests."""
+        """The counts of datagrams received, sent and dropped (by reason), for diagnosis and
+        tests.
+        """
         return self._protocol.rpc.counters
 
     @property
     def versions_seen(self) -> Counter[int]:
-        """Datagrams of other protocol versions, by version."""
+        """The number of datagrams received for each other protocol version."""
         return self._protocol.rpc.versions_seen
 
-    # peers
+    # ---- finding peers ----
 
     def contacts(self) -> list[Contact]:
-        """The live contacts, by id. In grids up to some hundred peers that is everybody."""
+        """Return the contacts in the routing table, sorted by id.
+
+        In a grid of up to a few hundred peers, these are all the running members.
+        """
         return (
             []
             if self._running is None
@@ -196,21 +214,22 @@ class Node:
         )
 
     def has_left(self, peer: PeerId) -> bool:
-        """Return whether a peer that is gone has said goodbye."""
+        """Return whether `peer` has announced its shutdown and has not been heard from since."""
         return self._running is not None and peer in self._running.left
 
     def neighbours(self, n: int) -> list[Contact]:
-        """The `n` live contacts nearest to this peer's id."""
+        """Return the `n` contacts nearest to this peer's id."""
         return self._protocol.router.find_neighbors(self._protocol.source_node, n)
 
     def sample(self, n: int) -> list[Contact]:
-        """Up to `n` live contacts at random."""
+        """Return up to `n` random contacts."""
         contacts = self.contacts()
         return self._rng.sample(contacts, min(n, len(contacts)))
 
     async def locate(self, peer: PeerId) -> Contact | None:
-        """Where a peer is: from the table, else looked up. None when nobody of that id answers."""
-        if len(peer) != ID_BYTES:  # other members name peers
+        """Find `peer` in the routing table or by a lookup. Return None if it does not answer."""
+        # The id may come from another member's message, so its length cannot be trusted.
+        if len(peer) != ID_BYTES:
             return None
         protocol, target = self._protocol, Target(peer)
         held = protocol.router.get(target)
@@ -220,18 +239,18 @@ class Node:
         found = await crawl.locate()
         if found or peer in crawl.nearest.contacted or len(protocol.router) <= REPLICAS:
             return found
-        # nobody named it, and its neighbours may be hiding it
+        # No peer reported the target. Its nearest neighbours may be hiding it, so ask more peers.
         wider = min(len(protocol.router) // 3, WIDER_MAX)
         return await ContactCrawl(
             protocol, target, protocol.router.find_neighbors(target, wider), wider
         ).locate()
 
     async def crawl(self) -> list[Contact]:
-        """All members that can be reached, each asked; this peer itself is not among them."""
+        """Contact every reachable member and return those that answer, excluding this peer."""
         return await Census(self._protocol).count()
 
     async def ask_info(self, contact: Contact, timeout_s: float = 2.0) -> bytes:
-        """What `info` gives at another node. Raises `Unanswered`."""
+        """Return the result of another node's `info` function. Raises `Unanswered`."""
         with trio.move_on_after(timeout_s):
             return await self._protocol.call_info(contact)
         raise Unanswered(f"no answer from {format_address(contact.address)} within {timeout_s} s")
@@ -239,10 +258,10 @@ class Node:
     async def add(
         self, address: Address, key: bytes | None = None, chain: Chain = ()
     ) -> Contact | None:
-        """Learn of a contact, seen by the transport for example: it is asked, and kept if it
-        answers as a member.
+        """Ping the peer at `address`, and add it to the routing table if it answers as a member.
 
-        `key` is its public key and `chain` its certificates, where known.
+        Pass the peer's public `key` and certificate `chain` if they are known, which saves
+        requests. Return the contact, or None if no member answered.
         """
         protocol = self._protocol
         try:
@@ -257,27 +276,27 @@ class Node:
         return protocol.router.get(contact) or contact
 
     def expect(self, chain: Chain) -> None:
-        """Take in a member's certificates, so that its first datagrams don't count as a
-        stranger's.
+        """Cache a member's chain, so that its first datagrams are not rate-limited as a
+        non-member's.
         """
         with suppress(MembershipError):
             self._protocol.introductions.trust.learn(chain, self.clock())
 
     def chain_of(self, key: bytes) -> Chain | None:
-        """The verified certificates of a peer or a record's issuer, if this node knows them."""
+        """Return the verified chain of a peer or of a record's issuer, or None if it is unknown."""
         return self._protocol.chain_of(key)
 
-    # records
+    # ---- publishing and looking up records ----
 
     def validate(self, kind: str, validator: Validator) -> None:
-        """Records of `kind` must satisfy `validator`, when stored here and when read."""
+        """Apply `validator` to every record of `kind` that this node stores or looks up."""
         self._storage.validate(kind, validator)
 
     async def publish(self, record_kind: str, key: bytes, value: bytes, lifetime_s: float) -> int:
-        """Store a record at the peers nearest to `key` and keep it there until its lifetime ends.
+        """Store a record locally and at the peers nearest to `key`, and renew it for `lifetime_s`.
 
-        Returns the number of other peers that acknowledged it now: 0 in a grid of one. This peer
-        holds it too. Raises `RecordError` when it is too large or this node publishes too much.
+        Return the number of other peers that acknowledged the record, which is 0 in a grid of one
+        peer. Raises `RecordError` if the record is too large or this node publishes too many.
         """
         protocol = self._protocol
         now_s = self.clock()
@@ -297,7 +316,7 @@ class Node:
         return await self._store(record)
 
     def withdraw(self, record_kind: str, key: bytes) -> None:
-        """Stop renewing a record; what is stored elsewhere expires by itself."""
+        """Stop renewing a record and drop the local copy. Other copies stay until they expire."""
         published = self._published.pop((key, record_kind), None)
         if published is not None:
             self._storage.remove(published.record)
@@ -330,7 +349,7 @@ class Node:
         return newest([*found, *self.held(key, kind or "")])
 
     def held(self, key: bytes, kind: str) -> list[Record]:
-        """Return the records under `key` that this peer has itself."""
+        """Return the records under `key` from this peer's own storage."""
         return [
             record
             for record in self._storage.records(key, kind)
@@ -344,8 +363,9 @@ class Node:
         )
 
     async def _store(self, record: Record) -> int:
-        """Store at each place, twice if nobody answers; return how many acknowledged at the better
-        one.
+        """Store `record` at each place of its key, and retry once where no peer acknowledges it.
+
+        Return the number of acknowledgements at the place that had the most.
         """
         counts = []
 
@@ -361,7 +381,9 @@ class Node:
         return max(counts)
 
     async def _store_once(self, record: Record, target: Target) -> int:
-        """Store at the nearest contacts that answer; the next nearest replace those that fail."""
+        """Store `record` at the contacts nearest to `target`, replacing those that do not
+        answer.
+        """
         protocol = self._protocol
         known = protocol.router.find_neighbors(target)
         crawl = Crawl(protocol, target, known, REPLICAS)

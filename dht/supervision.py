@@ -1,10 +1,12 @@
-"""Where faults stop.
+"""Keeps an unexpected exception in one of the daemon's activities from ending the others.
 
-A peer does many things side by side: it leads jobs, helps with others, answers messages and
-commands. Whatever goes wrong with one of them ends there and is told in the log; the others go on.
-So the places are few: whoever starts such a thing starts it through `Overseer`, or runs it in
-`contained`; inside of it nurseries pass faults on as usual, until the whole of it has ended.
-Cancellation is no fault and passes.
+The daemon does many things concurrently: it leads jobs, runs tasks for other peers, and answers
+messages and commands. In trio, an exception in one task cancels every other task of its nursery, so
+a single bug would stop the whole daemon. Each independent activity is therefore started through an
+`Overseer` or run inside `contained`. Both log the exception and let the other activities continue.
+
+Within an activity, nurseries propagate exceptions as usual, so the activity ends as a whole.
+Cancellation is never caught.
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from typing import Final, Protocol
 import trio
 
 AGAIN_S: Final = 1.0
-"""Before something that is to last as long as the peer begins anew after a fault."""
+"""The pause before `Overseer.keep` restarts a function that has raised an exception."""
 log = logging.getLogger(__name__)
 
 
 class Nursery(Protocol):
-    """What those who start tasks need: a `trio.Nursery`, or an `Overseer` in its place."""
+    """An object that can start tasks: a `trio.Nursery` or an `Overseer`."""
 
     def start_soon(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task."""
@@ -31,7 +33,10 @@ class Nursery(Protocol):
 
 @contextlib.contextmanager
 def contained(what: str) -> Iterator[list[Exception]]:
-    """Run the block. A fault in it is logged as that of `what` and added to the list given."""
+    """Catch and log any exception from the `with` block. `what` names the activity in the log.
+
+    The context manager yields a list, to which the exception is appended.
+    """
     found: list[Exception] = []
     try:
         yield found
@@ -42,8 +47,10 @@ def contained(what: str) -> Iterator[list[Exception]]:
 
 
 def log_fault(what: str, error: BaseException) -> None:
-    """Log in one line that this peer failed on something that it was sent; when debugging, with the
-    traceback.
+    """Log an unexpected `error` that occurred while this peer handled input from the network.
+
+    `what` describes the input. The entry is a single line, unless debug logging is on, which adds
+    the traceback.
     """
     cause = error
     while isinstance(cause, BaseExceptionGroup):
@@ -52,19 +59,19 @@ def log_fault(what: str, error: BaseException) -> None:
         f"{frame.f_globals.get('__name__')}:{line}"
         for frame, line in traceback.walk_tb(cause.__traceback__)
     ]
-    told = error if log.isEnabledFor(logging.DEBUG) else None
+    logged_error = error if log.isEnabledFor(logging.DEBUG) else None
     log.error(
         "this peer failed on %s: %.200r at %s",
         what,
         cause,
         ", ".join(places[-3:]),
-        exc_info=told,
+        exc_info=logged_error,
         stacklevel=2,
     )
 
 
 class Overseer:
-    """Starts tasks in a nursery so that a fault in one ends only that one."""
+    """Starts tasks in a nursery so that an exception in one task ends only that task."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
@@ -74,7 +81,7 @@ class Overseer:
         self._nursery.start_soon(self._run, function, arguments)
 
     def keep(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
-        """Run `function(*arguments)` in a task, and again after a fault, until the nursery ends."""
+        """Run `function(*arguments)` in a task, and restart it whenever it raises an exception."""
         self._nursery.start_soon(self._repeat, function, arguments)
 
     async def _run(

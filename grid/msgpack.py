@@ -1,10 +1,13 @@
-"""msgpack for text of any kind: what holds file names, arguments or errors is sent as it is.
+r"""Encodes and decodes msgpack, with support for strings that are not valid UTF-8.
 
-A Python string may hold what UTF-8 has no form of: a file name from an old archive
-(`os.fsdecode(b"caf\\xe9")` is "caf\\udce9") or half of a surrogate pair. msgpack knows UTF-8 only,
-so such a string travels as an extension, and so does a map with such a key. All other values are
-encoded as msgspec does it, at its speed. All that grid sends or keeps goes through here or through
-`grid.protocol.codec`, which is built on it: nobody else has to think of it.
+A Python string can contain surrogate code points, which UTF-8 cannot encode. For example,
+`os.fsdecode(b"caf\\xe9")` returns "caf\\udce9" for a file name from an old archive. Such strings
+can appear in any file name, argument or error message, but msgpack allows only UTF-8. This module
+therefore encodes such a string as a msgpack extension, and does the same for a map that has such a
+key. Every other value is encoded by msgspec directly, at its full speed.
+
+The daemon uses this module through `grid.protocol.codec`. The processes that run users' code use it
+directly, because they must not import the `dht` package.
 """
 
 from __future__ import annotations
@@ -17,20 +20,20 @@ from msgspec.msgpack import Ext
 T = TypeVar("T")
 
 TEXT: Final = 1
-"""The extension's code of a string: UTF-8 with surrogates in their three-byte form."""
+"""The extension code for a string. The payload is UTF-8 in which a surrogate takes three bytes."""
 MAP: Final = 2
-"""That of a map: an array of pairs, sorted by key."""
+"""The extension code for a map. The payload is an array of (key, value) pairs, sorted by key."""
 _BINARY: Final = (bytes, bytearray, memoryview)
 
 
 class Encoder:
-    """Encodes with the given order of maps' keys; see `msgspec.msgpack.Encoder`."""
+    """A msgpack encoder. `order` sets the order of map keys, as in `msgspec.msgpack.Encoder`."""
 
     def __init__(self, order: Literal["deterministic", "sorted"] | None = None) -> None:
         self._encoder = msgspec.msgpack.Encoder(order=order)
 
     def encode(self, value: Any) -> bytes:
-        """Return the bytes of `value`. Raises TypeError for what msgpack has no form of."""
+        """Return the encoding of `value`. Raises TypeError if msgpack cannot represent it."""
         try:
             return self._encoder.encode(value)
         except UnicodeEncodeError:
@@ -39,7 +42,9 @@ class Encoder:
             )
 
     def _extended(self, value: Any) -> Any:
-        """The same plain data with extensions in place of what UTF-8 has no form of."""
+        """Return a copy of `value` in which extensions replace the text that UTF-8 cannot
+        encode.
+        """
         match value:
             case str() if not _is_utf8(value):
                 return Ext(TEXT, value.encode("utf-8", "surrogatepass"))
@@ -53,7 +58,7 @@ class Encoder:
 
 
 class Decoder(Generic[T]):
-    """Decodes values of one type."""
+    """A msgpack decoder for values of one type."""
 
     def __init__(self, type_: Any) -> None:
         self._type = type_
@@ -62,11 +67,13 @@ class Decoder(Generic[T]):
         )
 
     def decode(self, data: bytes | bytearray | memoryview) -> T:
-        """Return the value that `data` holds. Raises ValueError if anything is wrong with it."""
+        """Return the value that `data` encodes. Raises ValueError if `data` is invalid."""
         try:
             try:
                 return self._decoder.decode(data)
-            except msgspec.ValidationError:  # where text is expected, an extension is none
+            # msgspec rejects an extension where the type expects a string or a map. So decode
+            # without a type, which resolves the extensions, and then convert the result.
+            except msgspec.ValidationError:
                 value: T = msgspec.convert(_any.decode(data), self._type, builtin_types=_BINARY)
                 return value
         except (

@@ -1,3 +1,12 @@
-"""Identities, certificates, invites and signed records, without I/O: time and randomness are
-arguments. Start with `identity.py` and `membership.py`.
+"""The DHT's data types and rules. Nothing here does I/O, and the current time is an argument.
+
+Start with `identity.py` (a peer's key and id) and `membership.py` (certificates and roles).
+
+- `invite.py` defines the text with which a new machine joins.
+- `statements.py` defines signed admissions, revocations and other changes of membership.
+  `roster.py` collects them, and `lineage.py` works out which members a revocation affects.
+- `trust.py` caches the certificate chains of other peers.
+- `codec.py`, `datagram.py` and `messages.py` define the wire format.
+- `records.py` defines the signed values that the DHT stores.
+- `tokens.py` and `rates.py` protect against forged source addresses and floods.
 """

@@ -1,13 +1,14 @@
-"""The one canonical encoding: msgpack by msgspec, structs as arrays, map keys sorted.
+"""The canonical encoding of everything that the DHT signs, sends or stores.
 
-Rules this file keeps:
+The format is msgpack, with structs encoded as arrays and map keys sorted. `grid.protocol.codec`
+extends it to strings that are not valid UTF-8.
 
-- one value has one encoding, so what is signed is what is sent;
-- signatures and ids are always taken over `encode(value)`, never over bytes as they came: a sloppy
-  encoding of the same value gains a forger nothing;
-- a field's place is its name on the wire: fields are only ever added at the end, with a default.
-  Fields beyond those known are ignored;
-- whatever is wrong with the input, `decode` raises `CodecError` and nothing else.
+- Each value has exactly one encoding, so two peers compute the same signature or hash for it.
+- Certificates, records and statements are signed and hashed as `encode(value)`, not as the bytes
+  that were received. An attacker therefore gains nothing by encoding a value differently.
+- A struct's field is identified by its position. New fields must be added at the end, with a
+  default. A decoder ignores trailing fields that it does not know.
+- `decode` raises only `CodecError`, however malformed its input is.
 """
 
 from __future__ import annotations
@@ -27,21 +28,21 @@ Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 Bytes64 = Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
 """An ed25519 signature."""
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
-"""Unix time in whole seconds; the bound keeps arithmetic on hostile values exact in a float."""
+"""A Unix time in whole seconds. The upper bound keeps even a hostile value exact as a float."""
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 
 
 class CodecError(ValueError):
-    """The bytes are not a value of the type asked for."""
+    """The bytes do not encode a value of the requested type."""
 
 
 class Struct(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Base of everything that is signed or sent: an immutable array on the wire."""
+    """The base class of values that are signed or sent. It is immutable and encoded as an array."""
 
 
 def encode(value: Any) -> bytes:
-    """Return the canonical bytes of `value`. Raises `TypeError` for what msgpack can't express."""
+    """Return the canonical encoding of `value`. Raises `TypeError` for an unsupported type."""
     return _encoder.encode(value)
 
 

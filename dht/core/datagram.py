@@ -1,15 +1,15 @@
-"""The envelope of every datagram: who says it, to whom, in which grid, in answer to what.
+"""The format of the signed UDP datagrams that DHT nodes exchange.
 
     "pgd" | version (1 B) | sender's public key (32 B) | signature (64 B) | packet (msgpack)
 
-Rules this file keeps:
+`dht.kademlia.rpc` builds datagrams with `seal`, and reads them with `parse` and `check_signature`.
 
-- the signature covers the grid id, so a datagram of one grid is noise in another, and the
-  receiver's id, so that one recorded here is worth nothing elsewhere. Only a `PROBE` may leave the
-  receiver open: the sender doesn't know it yet;
-- requests of every kind are at least as long as the answers a stranger can get (`RETRY`, `WHO`);
-- what is too long, too short, of another version or not canonical in shape never gets further than
-  `parse`.
+- The signature covers the grid's id, so a datagram is invalid in every other grid.
+- The signature also covers the receiver's id, so a recorded datagram cannot be replayed to another
+  peer. Only a `PROBE` names no receiver, because its purpose is to learn the receiver's id.
+- Every request is at least as long as the answers that a non-member can get (`RETRY` and `WHO`), so
+  an attacker cannot use a peer to amplify traffic.
+- `parse` rejects a datagram that has the wrong length, version or structure.
 """
 
 from __future__ import annotations
@@ -23,45 +23,53 @@ from dht.core.codec import Bytes20, CodecError, Struct, decode, encode
 from dht.core.identity import ID_BYTES, KEY_BYTES, SIGNATURE_BYTES, Identity, verify
 
 VERSION = 1
-"""The protocol's version; datagrams of another are dropped and counted."""
+"""The version of the DHT protocol. Datagrams of other versions are counted and dropped."""
 MAGIC = b"pgd"
 DATAGRAM_DOMAIN = "grid/datagram/1"
 DATAGRAM_BYTES_MAX = 1_400
-"""Fits every common path (Ethernet 1,500, PPPoE 1,492, WireGuard 1,420) without fragments."""
+"""The size limit that avoids fragmentation on Ethernet (1,500), PPPoE (1,492) and WireGuard
+(1,420).
+"""
 ID_LENGTH = 8
-"""Bytes of a message id: enough not to be guessed by who doesn't see the request."""
+"""The length of a message id in bytes. An attacker who cannot see a request cannot guess its id."""
 TOKEN_BYTES = 8
 NO_TOKEN = bytes(TOKEN_BYTES)
 ANYBODY = bytes(ID_BYTES)
-"""The receiver in a `PROBE`: whoever is at that address."""
+"""The receiver id in a `PROBE`, which any peer accepts."""
 HEAD_BYTES = len(MAGIC) + 1 + KEY_BYTES + SIGNATURE_BYTES
 ENVELOPE_BYTES = HEAD_BYTES + 1 + 1 + (2 + ID_LENGTH) + (2 + ID_BYTES) + (2 + TOKEN_BYTES) + 3
-"""A datagram without its body, at most."""
+"""The maximum size of a datagram, not counting its body."""
 BODY_BYTES_MAX = DATAGRAM_BYTES_MAX - ENVELOPE_BYTES
 
 Bytes8 = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
 class Kind(enum.IntEnum):
-    """Requests below 16, answers from 16 on. All are under 128: one byte each."""
+    """The type of a packet. Requests have values below 16, and answers have 16 or more.
 
-    PROBE = 1  # who is at this address?
+    All values are below 128, so that msgpack encodes each in one byte.
+    """
+
+    PROBE = 1  # Asks which peer is at this address.
     PING = 2
-    FIND = 3  # contacts near an id
-    VALUE = 4  # records under a key, and contacts near it
+    FIND = 3  # Asks for the peers nearest to an id.
+    VALUE = 4  # Asks for the records under a key and the peers nearest to the key.
     STORE = 5
-    INFO = 6  # what `grid status` shows
-    HELLO = 7  # here are my certificates, show me yours
-    BYE = 8  # I leave; no answer
+    INFO = 6  # Asks for the peer's description, which `grid status` shows.
+    HELLO = 7  # Sends certificates and asks for a certificate chain in return.
+    BYE = 8  # Announces that the sender is shutting down. It is not answered.
     ANSWER = 16
-    RETRY = 17  # say it again with this address token
-    WHO = 18  # I don't know your certificate
+    RETRY = 17  # Tells the requester to repeat the request with the enclosed token.
+    WHO = 18  # Tells the requester to send its certificates first.
 
 
 class Packet(Struct, frozen=True):
-    """The signed part. `id` pairs an answer with its request; `token` is what the receiver gave the
-    sender to prove its address, or in an answer what the receiver should use next; `body` depends
-    on `kind`."""
+    """The signed part of a datagram.
+
+    `id` matches an answer to its request, and `kind` determines the format of `body`. `token`
+    proves that the requester can receive datagrams at its source address (see `dht.core.tokens`).
+    An answer contains a fresh token, which the requester includes in its next request.
+    """
 
     kind: int
     id: Bytes8
@@ -71,7 +79,7 @@ class Packet(Struct, frozen=True):
 
 
 class Envelope(NamedTuple):
-    """A datagram taken apart; nothing in it is verified yet."""
+    """A parsed datagram whose signature has not been verified yet."""
 
     key: bytes
     signature: bytes
@@ -80,11 +88,11 @@ class Envelope(NamedTuple):
 
 
 class OtherVersion(Exception):
-    """A datagram of another protocol version, in `args[0]`."""
+    """The datagram has another protocol version, which is given in `args[0]`."""
 
 
 def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:
-    """The datagram. Raises `ValueError` when it would be too long: a fault of the caller."""
+    """Sign `packet` and return the datagram. Raises `ValueError` if it would be too long."""
     payload = encode(packet)
     datagram = (
         MAGIC
@@ -99,18 +107,18 @@ def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:
 
 
 def parse(data: bytes) -> Envelope:
-    """Take a datagram apart. Raises `OtherVersion`, `CodecError`."""
+    """Split a datagram into its parts. Raises `OtherVersion` or `CodecError`."""
     if len(data) <= len(MAGIC) or data[: len(MAGIC)] != MAGIC:
         raise CodecError("not a datagram of a grid")
     if data[len(MAGIC)] != VERSION:
         raise OtherVersion(data[len(MAGIC)])
     if not HEAD_BYTES < len(data) <= DATAGRAM_BYTES_MAX:
-        raise CodecError("too short or too long")
+        raise CodecError(f"a datagram of {len(data)} B is too short or too long")
     key = data[len(MAGIC) + 1 :][:KEY_BYTES]
     signature = data[len(MAGIC) + 1 + KEY_BYTES : HEAD_BYTES]
     return Envelope(key, signature, data[HEAD_BYTES:], decode(data[HEAD_BYTES:], Packet))
 
 
 def check_signature(grid: bytes, envelope: Envelope) -> None:
-    """Raises `BadSignature` when the sender's key did not sign this for this grid."""
+    """Raise `BadSignature` unless the sender's key signed the packet for this grid."""
     verify(envelope.key, DATAGRAM_DOMAIN, grid + envelope.signed, envelope.signature)

@@ -1,9 +1,9 @@
-"""Keys and ids: a peer is an ed25519 key, its id 20 bytes of BLAKE2b of the public key.
+"""A peer's identity: its ed25519 key pair, and the 20-byte id that is derived from the public key.
 
-Rules this file keeps:
-
-- the id is the DHT id too, so nobody can choose a place or claim another's;
-- every signed byte string begins with a domain, so that one signature can't serve as another.
+- The id is a hash of the public key and is also the peer's position in the DHT. A peer therefore
+  cannot pick a position directly or take another peer's.
+- Every signed message is prefixed with a domain, which is a string that names the signature's
+  purpose. A signature made for one purpose is therefore invalid for any other.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey
 
 PeerId = NewType("PeerId", bytes)
-"""20 bytes: BLAKE2b-160 of an ed25519 public key."""
+"""The 20-byte BLAKE2b hash of an ed25519 public key."""
 
 ID_BYTES = 20
 KEY_BYTES = 32
@@ -24,11 +24,11 @@ SIGNATURE_BYTES = 64
 
 
 class BadSignature(Exception):
-    """The signature is not of this key, domain and payload."""
+    """The signature does not match the key, the domain and the payload."""
 
 
 def peer_id(public: bytes) -> PeerId:
-    """The id of the peer with this public key."""
+    """Return the id of the peer that has this public key."""
     return PeerId(hashlib.blake2b(public, digest_size=ID_BYTES).digest())
 
 
@@ -37,7 +37,7 @@ def _message(domain: str, payload: bytes) -> bytes:
 
 
 class Identity:
-    """An ed25519 key pair (RFC 8032). `seed`, 32 bytes, is the secret."""
+    """An ed25519 key pair (RFC 8032). The 32-byte `seed` is the secret key."""
 
     __slots__ = ("_key", "id", "public", "seed")
 
@@ -51,26 +51,27 @@ class Identity:
 
     @classmethod
     def generate(cls) -> Identity:
-        """A fresh key from the system's randomness."""
+        """Create a key pair from the operating system's random source."""
         return cls(bytes(SigningKey.generate()))
 
     @classmethod
     def from_seed(cls, seed: bytes) -> Identity:
-        """The key of a saved seed. Raises `ValueError` when it doesn't have 32 bytes."""
+        """Restore a key pair from its seed. Raises `ValueError` unless `seed` has 32 bytes."""
         return cls(seed)
 
     def sign(self, domain: str, payload: bytes) -> bytes:
-        """64 bytes of signature over `domain`, a zero byte, and `payload`."""
+        """Return the 64-byte signature over `domain`, a zero byte and `payload`."""
         return bytes(self._key.sign(_message(domain, payload)).signature)
 
-    def __repr__(self) -> str:  # never the seed: reprs end in logs
+    # The seed is secret and must be left out, because a repr can end up in a log.
+    def __repr__(self) -> str:
         return f"Identity({self.id.hex()[:8]})"
 
 
 def verify(public: bytes, domain: str, payload: bytes, signature: bytes) -> None:
-    """Check `signature`. Raises `BadSignature` when it, the key or any length is wrong."""
+    """Raise `BadSignature` unless the key `public` made `signature` for `domain` and `payload`."""
     if len(signature) != SIGNATURE_BYTES or len(public) != KEY_BYTES:
-        raise BadSignature("wrong length")
+        raise BadSignature(f"wrong length: signature {len(signature)} B, key {len(public)} B")
     try:
         crypto_sign_open(signature + _message(domain, payload), public)
     except (CryptoError, ValueError, TypeError):

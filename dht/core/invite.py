@@ -1,15 +1,20 @@
-"""Invites: one word to paste on the next machine, and the signed grant behind it.
+"""Invites, with which a member lets a new machine join the grid.
 
-The word holds the grid's id, some addresses and the seed of a key made for this invite alone. The
-grant, published in the DHT under the id of that key, says what the holder of the seed may become,
-so any member can admit it when the inviter is gone. Rules this file keeps:
+An invite has two parts:
 
-- the word is the secret; nothing that is published reveals it;
-- half of the seed is random, half is the digest of the grant's terms: nobody can put another grant
-  behind an invite;
-- a word cut short, mistyped or of a newer version is told apart, and each message says what to do;
-- every text that decodes encodes to itself again (but for case and white space), so no altered word
-  passes.
+- The `Invite` is the secret text that `grid invite` prints and that the user pastes into `grid
+  join`. It contains the grid's id, a few members' addresses, and the seed of a key pair that is
+  generated for this invite alone.
+- The `Grant` is public and is signed by the inviter. It states the invite's terms: the roles and
+  owner of the new members, the number of uses, and the expiry. It is published in the DHT under the
+  id of the invite's key, so other members can admit the new machine while the inviter is offline.
+
+Nothing that is published reveals the seed. Half of the seed is random, and the other half is a hash
+of the terms, so an attacker cannot substitute a different grant.
+
+The text has a version, a length and a checksum, so that the error message can say whether it is
+truncated, mistyped or from a newer release. Apart from case and white space, each invite has
+exactly one valid text.
 """
 
 from __future__ import annotations
@@ -40,16 +45,23 @@ CHECKSUM_DOMAIN = b"grid/invite/1"
 CHECKSUM_BYTES = 4
 DIGEST_BYTES = 16
 ADDRESSES_MAX = 4
-"""Addresses in an invite: some may be dead, and the text must stay easy to paste."""
+"""The most addresses in an invite. Some may be unreachable, but the text must be easy to paste."""
 ADDRESS_CHARS_MAX = 270
-"""A DNS name (RFC 1035: 253 characters) and a port."""
+"""Enough characters for a DNS name (253, by RFC 1035) and a port."""
 INVITE_CHARS_MAX = 4_096
-"""Longer text is not looked at: the longest real invite has 2,000 characters."""
+"""Longer text is rejected without being parsed. The longest valid invite has about 2,000
+characters.
+"""
 USES_MAX = 256
-"""Uses of one invite. It can't be raised: release 871222d drops a whole page of the roster,
-revocations included, if one grant in it has more."""
+"""The most machines that can join with one invite.
+
+This limit cannot be raised. If a batch of membership statements contains a grant with more uses,
+release 871222d discards the whole batch, including any revocations in it.
+"""
 INVITE_LIFETIME_S_MAX = 30 * 86_400
-"""An invite is a secret that is easily left behind in a chat or a shell's history."""
+"""The lifetime is limited because an invite is a secret that is easily left in a chat or in a
+shell's history.
+"""
 
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short: copy the whole line"
@@ -59,11 +71,11 @@ _MALFORMED = (
 
 
 class InviteError(ValueError):
-    """The text can't be used as an invite. The message is one line meant for people."""
+    """The text is not a usable invite. The message is one line that is shown to the user."""
 
 
 class Invite(Struct, frozen=True):
-    """What the word says. `seed` is the secret of the key whose id the grant is published under."""
+    """The contents of an invite's text. `seed` is the secret of the invite's own key pair."""
 
     grid: Bytes32
     seed: Bytes32
@@ -74,7 +86,7 @@ class Invite(Struct, frozen=True):
     ]
 
     def encode(self) -> str:
-        """One word: `grid1`, then lower case base32 of length, body and checksum."""
+        """Return the text: "grid1", then the length, body and checksum in lower-case base32."""
         body = encode(self)
         payload = len(body).to_bytes(2, "big") + body
         text = base64.b32encode(payload + _checksum(payload)).decode().rstrip("=").lower()
@@ -82,7 +94,7 @@ class Invite(Struct, frozen=True):
 
     @classmethod
     def decode(cls, text: str) -> Invite:
-        """The invite in `text`; case and white space don't matter. Raises `InviteError`."""
+        """Parse `text`, ignoring case and white space. Raises `InviteError`."""
         if len(text) > INVITE_CHARS_MAX:
             raise InviteError(_MALFORMED)
         word = "".join(text.split()).lower()
@@ -91,7 +103,8 @@ class Invite(Struct, frozen=True):
             raise InviteError(_MALFORMED)
         if match[1] != "1":
             raise InviteError(
-                f"this invite is of version {match[1]}, this program knows version 1: upgrade peergrid"
+                f"this invite is of version {match[1]}, this program knows version 1: "
+                "upgrade peergrid"
             )
         payload = _unpack(match[2])
         try:
@@ -104,19 +117,20 @@ class Invite(Struct, frozen=True):
 
     @property
     def key(self) -> Identity:
-        """The invite's own key."""
+        """The key pair that was generated for this invite."""
         return Identity.from_seed(self.seed)
 
     @property
     def terms(self) -> bytes:
-        """What `Grant.terms` must be. This half of the seed is no secret."""
+        """The hash that `Grant.terms` must equal. This half of the seed is not secret."""
         return self.seed[-DIGEST_BYTES:]
 
-    def __repr__(self) -> str:  # never the seed: reprs end in logs
+    # The seed is secret and must be left out, because a repr can end up in a log.
+    def __repr__(self) -> str:
         return f"Invite({self.key.id.hex()[:8]})"
 
     def check(self, now_s: float) -> None:
-        """Raises `InviteError` when the invite has expired."""
+        """Raise `InviteError` if the invite has expired."""
         if self.expires_s <= now_s:
             raise InviteError(
                 "this invite has expired: ask for a new one (`grid invite` prints it)"
@@ -133,8 +147,9 @@ def _checksum(payload: bytes) -> bytes:
 
 
 def _unpack(text: str) -> bytes:
-    """The body within the base32 part, its length and checksum verified."""
-    # other lengths can't end a byte: cut short
+    """Decode the base32 `text`, verify its length and checksum, and return the body."""
+    # Base32 text of any other length is truncated. Dropping one character makes it decodable, so
+    # that the length check below can report the truncation.
     whole = text if len(text) % 8 in (0, 2, 4, 5, 7) else text[:-1]
     try:
         data = base64.b32decode(whole.upper() + "=" * (-len(whole) % 8))
@@ -153,12 +168,12 @@ def _unpack(text: str) -> bytes:
 
 
 class Grant(Struct, frozen=True):
-    """The statement behind an invite: `key` (the invite's) may be turned into `uses` members with
-    `roles`.
+    """An inviter's signed permission for up to `uses` machines to join with `roles`.
 
-    An empty `owner` means each joiner's own. `chain` is the inviter's. Since the chain travels
-    apart from the grant in the DHT, it is not under the signature: replacing it by another valid
-    chain of the same key changes nothing.
+    `key` is the invite's public key. If `owner` is empty, each new machine becomes its own owner.
+    `chain` is the inviter's certificate chain. The signature does not cover the chain, because the
+    DHT transfers the chain separately. This is safe, since any valid chain for the inviter's key is
+    equivalent.
     """
 
     key: Bytes32
@@ -171,7 +186,9 @@ class Grant(Struct, frozen=True):
 
     @property
     def terms(self) -> bytes:
-        """The digest of who invites, and to what."""
+        """The hash of the inviter's key, the roles, the owner, the number of uses and the
+        expiry.
+        """
         return digest((self.chain[-1].key, self.roles, self.owner, self.uses, self.expires_s))
 
 
@@ -189,10 +206,11 @@ def make_invite(
     lifetime_s: int,
     rng: random.Random,
 ) -> tuple[Invite, Grant]:
-    """A fresh invite and the grant to publish. Outside tests `rng` is `random.SystemRandom()`: the
-    seed is a secret.
+    """Return a new invite and the grant that must be published for it.
 
-    Raises `MembershipError` when this member may not invite with these roles or for this owner.
+    The seed is a secret, so `rng` must be `random.SystemRandom()` outside tests. Raises
+    `MembershipError` if this member may not give these roles or name this owner, and `InviteError`
+    if `uses` is out of range.
     """
     if not 1 <= uses <= USES_MAX:
         raise InviteError(f"uses must be between 1 and {USES_MAX}")
@@ -211,7 +229,7 @@ def make_invite(
 def check_grant(
     grid: bytes, grant: Grant, now_s: float, amendments: Amendments | None = None
 ) -> None:
-    """Raises `MembershipError` unless an entitled member made this grant and it still holds."""
+    """Raise `MembershipError` unless the grant is unexpired and an entitled member signed it."""
     inviter = verify_chain(grid, grant.chain, now_s, amendments)
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")

@@ -1,7 +1,13 @@
-"""Who came in through whom, and so who else a revocation concerns.
+"""Works out which member invited which, and therefore which members a revocation also removes.
 
-Anybody who may invite can sign a certificate for any key. So a machine goes out with another one
-only on its own word: by the claim that it signed, or the chain that it showed in a handshake.
+Revoking a key breaks every certificate chain that contains it, so the members that it invited would
+lose their membership too. A revocation therefore lists the members to keep. `machines` builds the
+graph of invitations, and `plan` computes that list when an admin revokes a member.
+
+A member that may invite can sign a certificate for any key, without the consent of the key's
+holder. A certificate alone therefore does not prove who invited a machine. Only evidence from the
+machine itself counts: the join request that it signed, or the chain that it presented in a
+handshake. Otherwise a hostile member could get innocent machines removed together with itself.
 """
 
 from __future__ import annotations
@@ -17,15 +23,15 @@ from dht.core.statements import Admitted, Claim
 
 @dataclass
 class Machine:
-    """What is known of one key."""
+    """The known facts about the machine that holds one key."""
 
     name: str
     chains: list[Chain] = field(default_factory=list)
-    """Its own."""
+    """The machine's own certificate chains."""
     sponsors: list[Chain] = field(default_factory=list)
-    """Those that it came in through."""
+    """The chains on whose authority the machine was admitted, such as its inviter's."""
     invited: bool = False
-    """It is on record as having used an invite."""
+    """True if a recorded admission shows that the machine used an invite."""
 
     @property
     def is_admin(self) -> bool:
@@ -34,23 +40,29 @@ class Machine:
 
 @dataclass
 class Plan:
-    """The keys of members that go out with the revoked one, of those that it let in and that stay,
-    and all that the revocation must keep."""
+    """The effect of a revocation on members other than its target."""
 
     going: list[bytes]
+    """The keys of the members that are removed together with the target."""
     staying: list[bytes]
+    """The keys of the members that joined through the target and remain members."""
     kept: list[Subject]
+    """The certificates that the revocation must list as kept, so that they stay valid."""
 
 
 def machines(roster: Roster, met: Iterable[tuple[str, Chain]]) -> dict[bytes, Machine]:
-    """Return all known machines by key. met: names and chains from handshakes."""
+    """Return all known machines by public key.
+
+    `met` gives the name and the chain that each peer presented in a handshake.
+    """
     found: dict[bytes, Machine] = {}
     claims: set[Claim] = set()
     for admitted in roster.all(Admitted):
         machine = found.setdefault(admitted.claim.key, Machine(admitted.claim.name))
         machine.chains.append(admitted.chain)
         machine.invited |= admitted.grant is not None
-        if admitted.claim not in claims:  # else somebody has replayed it
+        # A claim that appears a second time was replayed by another member, and proves nothing.
+        if admitted.claim not in claims:
             claims.add(admitted.claim)
             machine.sponsors.append(admitted.sponsor)
     for name, chain in met:
@@ -67,11 +79,12 @@ def plan(
     spared: Collection[bytes],
     with_invited: bool,
 ) -> Plan:
-    """Return what revoking `target` is to mean. with_invited: all that it let in go, but for
-    `spared`.
+    """Return the effect of revoking the key `target`. The keys in `spared` always stay.
 
-    Otherwise only those go that got their certificates without an invite. That can't be told below
-    the founder, nor below a machine that joined before admissions were recorded.
+    If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
+    only the machines that got a certificate from it without an invite are removed, with their
+    descendants. Such machines cannot be identified if `target` is the founder or joined before
+    admissions were recorded, so in that case all machines stay.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {
@@ -102,7 +115,7 @@ def plan(
 
 
 def _below(keys: list[bytes], above: Mapping[bytes, list[Chain]]) -> set[bytes]:
-    """Return the keys that depend on these, however indirectly."""
+    """Return the keys whose chains in `above` depend on `keys`, directly or indirectly."""
     children = defaultdict(list)
     for key, chains in above.items():
         for chain in chains:

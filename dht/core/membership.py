@@ -1,18 +1,21 @@
-"""Who belongs to a grid: certificates from the root key down, with roles that never grow on the
-way.
+"""Certificates, which prove that a peer is a member of a grid and state what it may do.
 
-Rules this file keeps:
+A grid's id is the public key of its root. A member proves its membership with a chain of
+certificates. The root signs the first certificate, the holder of each certificate signs the next,
+and the last one is the member's own. For example, if the founder A invites B and B invites C, then
+C's chain is (root signs A, A signs B, B signs C).
 
-- the grid id is the root's public key; a chain starts with a certificate the root signed and ends
-  with the member's;
-- every signer on the way holds `INVITE`, and gives only roles it holds itself (`ADMIN` may give
-  any);
-- nobody makes others a machine of a person it isn't: a certificate's owner is the new key itself or
-  its signer's owner, unless the signer is an admin. Owners decide whose jobs run unsandboxed, so
-  this is a matter of safety;
-- revocation beats admission: a revoked key breaks every chain that it is in, unless an admin has
-  kept a certificate below it. So does an expired certificate, unless one below it was extended;
-- signatures are verified once and remembered in a bounded table; expiry and revocation each time.
+- Every signer must have the `INVITE` role, and can give only roles that it has itself. An admin can
+  give any role.
+- Each certificate names an owner, which identifies the person to whom the machine belongs. Owners
+  decide whose jobs run without a sandbox, so a signer must not be able to name an arbitrary person.
+  The owner must be the new machine itself or the signer's owner, unless the signer is an admin.
+- A revoked key invalidates every chain that contains it, unless an admin has explicitly kept a
+  later certificate of the chain.
+- An expired certificate also invalidates the chain, unless it or a later certificate of the chain
+  has been extended.
+- A chain's signatures are verified once and the result is cached. Expiry and revocation are checked
+  on every use.
 """
 
 from __future__ import annotations
@@ -29,17 +32,19 @@ from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 
 CERTIFICATE_DOMAIN = "grid/certificate/1"
 CHAIN_LENGTH_MAX = 32
-"""Certificates in a chain, one per admission in a row; 32 take 5 KB and 2.5 ms to verify."""
+"""The most certificates in a chain. A chain of 32 takes 5 KB, and 2.5 ms to verify."""
 CERTIFICATE_LIFETIME_S = 365 * 86_400
-"""A certificate's lifetime when the caller has no other wish."""
+"""The default lifetime of a certificate."""
 CHAINS_CACHED_MAX = 1_024
-"""Verified chains a peer remembers, one per peer it talks to, about 200 B each."""
+"""The size of the cache of verified chains. It needs an entry of about 200 B for each peer in
+contact.
+"""
 ANY_TIME = -1.0
-"""As the present time: nothing has expired."""
+"""Pass this value as `now_s` to skip the expiry checks."""
 
 
 class Role(enum.IntFlag):
-    """What a member may do."""
+    """The permissions of a member."""
 
     SUBMIT = 1
     WORK = 2
@@ -54,19 +59,25 @@ ROLES: dict[str, Role] = {
     "submitter": Role.SUBMIT,
     "admin": ALL_ROLES,
 }
-"""The roles as `grid invite --role` names them."""
+"""The sets of roles by the names that `grid invite --role` accepts."""
 
 
 class MembershipError(Exception):
-    """The chain does not make its last key a member. The message says why, for people."""
+    """A chain, grant or statement is not valid. The message gives the reason and is shown to
+    users.
+    """
 
 
 Subject = tuple[Bytes32, int, Bytes20]
-"""What a certificate says, whoever signed it: key, roles, owner."""
+"""The key, roles and owner that a certificate states, regardless of its signer and expiry."""
 
 
 class Certificate(Struct, frozen=True):
-    """`issuer` lets `key` into the grid. `owner`: the id of a person's first machine."""
+    """A statement by `issuer` that `key` is a member with `roles`.
+
+    `owner` identifies the person to whom the machine belongs, by the id of that person's first
+    machine.
+    """
 
     key: Bytes32
     issuer: Bytes32
@@ -81,24 +92,26 @@ class Certificate(Struct, frozen=True):
 
 
 Chain = tuple[Certificate, ...]
-"""The root's certificate first, the member's own last."""
+"""A member's certificates, from the one that the root signed to the member's own."""
 
 
 @dataclass
 class Amendments:
-    """What has become of certificates since they were signed. `roster.py` works it out."""
+    """The changes to certificates since they were signed. `dht.core.roster` computes them."""
 
     revoked: set[bytes] = field(default_factory=set)
-    """Public keys."""
+    """The public keys that have been revoked."""
     void: set[bytes] = field(default_factory=set)
-    """Signatures of certificates that should not have been given."""
+    """The signatures of certificates that should not have been issued, for example because their
+    invite was already used up.
+    """
     kept: set[Subject] = field(default_factory=set)
-    """Members whatever becomes of those who let them in."""
+    """The members that stay valid even if a member earlier in their chain is revoked."""
     extended: dict[Subject, int] = field(default_factory=dict)
-    """Until which unix time."""
+    """The new expiry, as a Unix time, of each certificate that has been extended."""
 
     def is_revoked(self, chain: Chain) -> bool:
-        """Return whether a revocation has broken this chain."""
+        """Return whether a revoked key or a void certificate invalidates the chain."""
         broken = False
         for each in chain if self.revoked or self.void else ():
             broken = broken or each.issuer in self.revoked or each.signature in self.void
@@ -106,18 +119,18 @@ class Amendments:
         return broken
 
     def expiry_s(self, chain: Chain) -> float:
-        """Return the unix time at which a chain ends."""
+        """Return the Unix time at which the chain expires, taking extensions into account."""
         end_s = math.inf
         for each in chain:
             end_s = max(min(end_s, each.expires_s), self.extended.get(each.subject, 0))
         return end_s
 
     def holds(self, chain: Chain, now_s: float) -> bool:
-        """Return whether a chain is neither revoked nor expired. Signatures are not looked at."""
+        """Return whether the chain is neither revoked nor expired. Signatures are not checked."""
         return now_s < self.expiry_s(chain) and not self.is_revoked(chain)
 
     def check(self, chain: Chain, now_s: float) -> None:
-        """Raise `MembershipError` unless the chain `holds`."""
+        """Raise `MembershipError` if the chain is revoked or expired."""
         if not self.holds(chain, now_s):
             raise MembershipError(
                 "revoked" if self.is_revoked(chain) else "the certificate expired"
@@ -133,14 +146,18 @@ def _signed(
 def issue(
     grid: bytes, issuer: Identity, key: bytes, roles: Role, owner: bytes, expires_s: int
 ) -> Certificate:
-    """Sign a certificate. Whether `issuer` may is what `verify_chain` decides."""
+    """Sign a certificate. This function does not check that `issuer` is entitled to do so."""
     payload = _signed(grid, key, issuer.public, int(roles), owner, expires_s)
     signature = issuer.sign(CERTIFICATE_DOMAIN, payload)
     return Certificate(key, issuer.public, int(roles), owner, expires_s, signature)
 
 
 def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: bytes) -> None:
-    """The two attenuation rules, for certificates and for the grants behind invites alike."""
+    """Raise `MembershipError` unless a signer may give `key` the roles `given` and this `owner`.
+
+    `held` and `issuer_owner` are the signer's own roles and owner. The check applies both to
+    certificates and to invites.
+    """
     if not held & Role.INVITE:
         raise MembershipError("signed by a member that may not invite")
     if given & ~int(ALL_ROLES) or given <= 0:
@@ -154,8 +171,9 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
 
 
 def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate) -> None:
-    """Check signature and roles under the certificate `above` (None: the root). Raises
-    `MembershipError`.
+    """Raise `MembershipError` unless `certificate` was validly issued by the holder of `above`.
+
+    `above` is the previous certificate in the chain, or None if the issuer must be the root.
     """
     issuer, held, owner = (
         (grid, ALL_ROLES, bytes(certificate.owner))
@@ -179,10 +197,9 @@ def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate
 def verify_chain(
     grid: bytes, chain: Chain, now_s: float, amendments: Amendments | None = None
 ) -> Certificate:
-    """The member's own certificate, the last of `chain`. Raises `MembershipError` when any link
-    does not hold.
+    """Verify `chain` at the Unix time `now_s` and return its last certificate.
 
-    `now_s` is unix time.
+    Raises `MembershipError` if any certificate is invalid, or if the chain is revoked or expired.
     """
     if not chain:
         raise MembershipError("no certificate")
@@ -197,7 +214,7 @@ def verify_chain(
 
 
 class ChainCache:
-    """Chains verified before, by content; the least recently used go first."""
+    """A least-recently-used cache of the hashes of chains whose signatures have been verified."""
 
     def __init__(self, size_max: int = CHAINS_CACHED_MAX) -> None:
         self._verified: OrderedDict[bytes, None] = OrderedDict()
@@ -207,7 +224,7 @@ class ChainCache:
         return len(self._verified)
 
     def check(self, grid: bytes, chain: Chain, now_s: float, amendments: Amendments) -> Certificate:
-        """`verify_chain`, at the price of one hash when this chain was seen before."""
+        """Do the same as `verify_chain`, but skip the signatures if the chain is in the cache."""
         name = hashlib.blake2b(encode(chain), digest_size=32).digest()
         if name in self._verified:
             amendments.check(chain, now_s)
@@ -221,10 +238,10 @@ class ChainCache:
 
 
 class Membership:
-    """This peer's own view: its grid, its key, its chain, and what it knows of revocations.
+    """This peer's membership: its grid, its key, its chain and the revocations that it knows.
 
-    The chain's shape is checked here, its validity (which needs the time) by `check(self.chain,
-    now_s)`.
+    The constructor checks only that the chain starts at the grid's root and ends at this peer's
+    key. A full check needs the time, so call `check(self.chain, now_s)` for that.
     """
 
     def __init__(
@@ -242,7 +259,7 @@ class Membership:
 
     @classmethod
     def found(cls, identity: Identity, root: Identity, now_s: float) -> Membership:
-        """The first member of a new grid whose id is `root`'s public key; it holds every role."""
+        """Create a grid whose id is `root`'s public key. Return its founder, who has every role."""
         expires_s = int(now_s) + CERTIFICATE_LIFETIME_S
         certificate = issue(root.public, root, identity.public, ALL_ROLES, identity.id, expires_s)
         return cls(root.public, identity, (certificate,))
@@ -254,7 +271,7 @@ class Membership:
 
     @property
     def owner(self) -> PeerId:
-        """The id of the first machine of the person this one belongs to."""
+        """The id of the first machine of the person to whom this machine belongs."""
         return PeerId(self.certificate.owner)
 
     @property
@@ -262,11 +279,11 @@ class Membership:
         return Role(self.certificate.roles)
 
     def revoke(self, keys: Iterable[bytes]) -> None:
-        """Learn of revoked public keys; there is no way back."""
+        """Mark public keys as revoked. This cannot be undone."""
         self.amendments.revoked.update(keys)
 
     def check(self, chain: Chain, now_s: float) -> Certificate:
-        """The leaf of another peer's verified chain. Raises `MembershipError`."""
+        """Verify a peer's chain and return its last certificate. Raises `MembershipError`."""
         return self._cache.check(self.grid, chain, now_s, self.amendments)
 
     def admit(
@@ -277,10 +294,10 @@ class Membership:
         now_s: float,
         lifetime_s: int = CERTIFICATE_LIFETIME_S,
     ) -> Chain:
-        """The chain of a joiner: this peer's own and a new certificate for `key`.
+        """Return a chain for the new member `key`: this peer's chain and one new certificate.
 
-        An empty `owner` means the joiner's own. Raises `MembershipError` when this peer may not
-        give that.
+        If `owner` is empty, the new member is its own owner. Raises `MembershipError` if this peer
+        may not issue the certificate.
         """
         owner = owner or peer_id(key)
         if not self.roles & Role.INVITE:

@@ -1,6 +1,7 @@
-"""The bodies of requests and answers.
+"""The bodies of the DHT's requests and answers. `dht.core.datagram` wraps and signs them.
 
-Field order is the wire format: fields are only ever added at the end, with a default.
+The order of a struct's fields is its wire format, so new fields must be added at the end, with a
+default.
 """
 
 from __future__ import annotations
@@ -14,9 +15,11 @@ from dht.core.membership import Certificate
 from dht.core.records import KIND_CHARS_MAX, Record
 
 HOST_CHARS_MAX = 64
-"""Contacts are handed out with numeric hosts (an IPv6 address with a zone: 60 characters)."""
+"""Hosts in answers are IP addresses. The longest, an IPv6 address with a zone, has 60
+characters.
+"""
 CERTIFICATES_MAX = 6
-"""Certificates in one datagram, 163 B each."""
+"""The most certificates in one datagram. Each takes 163 bytes."""
 CONTACTS_MAX = 32
 RECORDS_MAX = 16
 
@@ -25,47 +28,60 @@ Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
 
 ContactInfo = tuple[Bytes32, Host, Port]
-"""(public key, host, port). The id isn't sent: it follows from the key."""
+"""A peer's public key, host and port. The receiver derives the peer's id from the key."""
 Contacts = Annotated[tuple[ContactInfo, ...], msgspec.Meta(max_length=CONTACTS_MAX)]
 Certificates = Annotated[tuple[Certificate, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)]
 
+# These are the values of `Stored.status`.
 STORED = 0
 NEED_CHAIN = 1
-"""The issuer's certificates are unknown here: say hello with them and store again."""
+"""The receiver lacks the issuer's certificates. Send them in a `Hello`, then store again."""
 REFUSED = 2
-"""Invalid, over a quota, or no room."""
+"""The record is invalid or exceeds a quota, or the receiver's storage is full."""
 STALE = 3
-"""A newer record of this issuer and kind is held already."""
+"""The receiver already has a newer record of this issuer and kind."""
 
 
 class Ping(Struct, frozen=True):
-    """`advertise`: where to contact the sender, if elsewhere. It is proven before it is used."""
+    """A request that checks that the receiver is alive.
+
+    `advertise` is the address at which the sender wants to be contacted, if the user has set one.
+    The receiver tests that address before using it.
+    """
 
     advertise: tuple[Host, Port] | None = None
 
 
 class Find(Struct, frozen=True):
+    """A request for the peers whose ids are nearest to `target`."""
+
     target: Bytes20
 
 
 class Found(Struct, frozen=True):
-    """The contacts nearest to the target."""
+    """The answer to `Find`."""
 
     contacts: Contacts
 
 
 class Value(Struct, frozen=True):
-    """Records under `key`. Page 0 has contacts, too; page n begins with record n - 1."""
+    """A request for one page of the records under `key`.
+
+    Page 0 contains the peers nearest to the key and as many records as fit. Any other page n starts
+    with the record at index n - 1. An empty `kind` asks for records of all kinds.
+    """
 
     key: Bytes20
     kind: Annotated[str, msgspec.Meta(max_length=KIND_CHARS_MAX)] = ""
     page: Count = 0
     at_antipode: bool = False
-    """The contacts wanted are those near the records' second place."""
+    """If true, return the peers nearest to the key's bitwise complement, where large grids store a
+    second set of copies.
+    """
 
 
 class Values(Struct, frozen=True):
-    """As many records as fit. `next` is the page to ask for next, 0 when there are no more."""
+    """The answer to `Value`. `next` is the page to request next, or 0 if there is none."""
 
     contacts: Contacts
     records: Annotated[tuple[Record, ...], msgspec.Meta(max_length=RECORDS_MAX)]
@@ -81,7 +97,10 @@ class Stored(Struct, frozen=True):
 
 
 class Hello(Struct, frozen=True):
-    """Certificates, root first, and whose chain is wanted in return, from which place on."""
+    """A request that sends `certificates`, root first, and asks for the chain of the key `want`.
+
+    A chain may need several datagrams, so `offset` is the index of the first certificate to return.
+    """
 
     certificates: Certificates
     want: Bytes32
@@ -89,7 +108,7 @@ class Hello(Struct, frozen=True):
 
 
 class Welcome(Struct, frozen=True):
-    """The slice wanted, and the length of the whole chain (0: unknown here)."""
+    """The answer to `Hello`: part of the chain, and the chain's full length (0 if unknown)."""
 
     certificates: Certificates
     length: Count

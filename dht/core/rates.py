@@ -1,4 +1,4 @@
-"""Token buckets by name: how much of this peer's time a source may take. `now_s` is monotonic."""
+"""Token buckets that limit how often a sender may make requests. `now_s` is monotonic time."""
 
 from __future__ import annotations
 
@@ -8,13 +8,18 @@ from collections.abc import Hashable
 from functools import lru_cache
 
 BUCKETS_MAX = 4_096
-"""Of one kind, 200 B each. One that is forgotten is full again, so a limit for all belongs beside
-them.
+"""The most buckets in one `Buckets` object. Each takes about 200 bytes.
+
+An evicted bucket is full when it is next used, so callers also need an overall limit that covers
+all senders together.
 """
 
 
 class Buckets:
-    """Each holds up to `burst` tokens and gains `per_s` a second."""
+    """Named token buckets, each of which holds up to `burst` tokens and gains `per_s` a second.
+
+    Instead of a token count, each bucket stores the time at which it will be full again.
+    """
 
     def __init__(self, per_s: float, burst: int) -> None:
         self._token_s = 1 / per_s
@@ -25,11 +30,13 @@ class Buckets:
         return len(self._full_at_s)
 
     def wait_s(self, name: Hashable, now_s: float) -> float:
-        """Return how long it takes until this bucket has a token; 0 if it has one."""
+        """Return the seconds until the bucket `name` has a token, or 0 if it has one already."""
         return max(0.0, self._full_at_s.get(name, now_s) - now_s - self._burst_s)
 
     def take(self, name: Hashable, now_s: float, tokens: int = 1) -> None:
-        """Take tokens, on credit if there are none. A negative number gives them back."""
+        """Remove `tokens` from a bucket, even if it goes into debt. A negative number adds
+        tokens.
+        """
         self._full_at_s[name] = (
             max(self._full_at_s.pop(name, now_s), now_s) + tokens * self._token_s
         )
@@ -37,7 +44,7 @@ class Buckets:
             self._full_at_s.popitem(last=False)
 
     def allows(self, name: Hashable, now_s: float) -> bool:
-        """Take a token if there is one."""
+        """Take a token and return True, or return False if the bucket is empty."""
         if self.wait_s(name, now_s):
             return False
         self.take(name, now_s)
@@ -46,8 +53,10 @@ class Buckets:
 
 @lru_cache(maxsize=BUCKETS_MAX)
 def source_of(host: str) -> str:
-    """Return what counts as one sender: an IPv4 address, or the /64 that an IPv6 machine has to
-    itself.
+    """Return the name under which `host` is rate-limited.
+
+    The name is the IPv4 address, or the /64 prefix of an IPv6 address, because a single IPv6
+    machine can use every address in its prefix.
     """
     if ":" not in host:
         return host

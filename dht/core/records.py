@@ -1,13 +1,14 @@
-"""Records: what the DHT stores. Signed by their issuer, with an absolute expiry, several for each
-key.
+"""Records, the small signed values that the DHT stores under 20-byte keys.
 
-Rules this file keeps:
+The member that signs a record is its issuer. A record's kind is a short string that says what the
+value means, such as "grant".
 
-- a key holds one record for each (issuer, kind); the highest `seq` wins, ties go to the greater
-  encoding so that every peer picks the same;
-- the expiry is part of what is signed: no holder can make a record younger by storing it again;
-- a record fits one datagram;
-- the grid is part of what is signed: a record of one grid is nothing in another.
+- A key holds one record for each combination of issuer and kind. The record with the highest `seq`
+  wins. A tie goes to the greater encoding, so that every peer picks the same record.
+- The signature covers the absolute expiry time, so another peer cannot prolong a record by storing
+  it again.
+- The signature covers the grid's id, so a record is invalid in every other grid.
+- A record fits into one datagram.
 """
 
 from __future__ import annotations
@@ -22,19 +23,19 @@ from dht.core.identity import BadSignature, Identity, verify
 
 RECORD_DOMAIN = "grid/record/1"
 VALUE_BYTES_MAX = 900
-"""With the record's other fields and the envelope this stays under a datagram of 1,400 B."""
+"""The largest value with which a record still fits into a datagram of 1,400 bytes."""
 KIND_CHARS_MAX = 16
 LIFETIME_S_MAX = 8 * 86_400
-"""The longest a holder keeps a record. Publishers republish it."""
+"""The longest lifetime of a record. An issuer that needs more must sign the record again."""
 _COMPLEMENT = bytes(range(255, -1, -1))
 
 
 class RecordError(ValueError):
-    """The record is not to be kept nor believed. The message says why."""
+    """The record must not be stored or used. The message gives the reason."""
 
 
 class Record(Struct, frozen=True):
-    """`value` under `key`, said by `issuer`, whose versions `seq` orders."""
+    """A `value` that `issuer` has published under `key`. A higher `seq` means a newer version."""
 
     key: Bytes20
     kind: Annotated[str, msgspec.Meta(min_length=1, max_length=KIND_CHARS_MAX)]
@@ -46,19 +47,22 @@ class Record(Struct, frozen=True):
 
     @property
     def slot(self) -> tuple[bytes, str]:
-        """What a newer record replaces: (issuer, kind)."""
+        """The issuer and the kind. Under one key, a newer record replaces the one with the same
+        slot.
+        """
         return self.issuer, self.kind
 
 
 Validator = Callable[[Record], None]
-"""Raises `RecordError` for a value that its kind does not allow."""
+"""A function that raises `RecordError` if a record's value is invalid for its kind."""
 
 
 def antipode(key: bytes) -> bytes:
-    """Return the second place of a key's records: the id farthest from it.
+    """Return the bitwise complement of `key`, which is the id farthest from it.
 
-    Members choose their keys, so a few can become the nearest to any id. But the nearer they are to
-    one of the two places, the farther they are from the other.
+    In a large grid, records are stored both near their key and near its antipode. A few hostile
+    members could generate key pairs until they are the nearest peers to a key, and then hide its
+    records. But the nearer they are to the key, the farther they are from its antipode.
     """
     return key.translate(_COMPLEMENT)
 
@@ -70,7 +74,7 @@ def _signed(grid: bytes, key: bytes, kind: str, seq: int, expires_s: int, value:
 def make_record(
     grid: bytes, issuer: Identity, key: bytes, kind: str, seq: int, expires_s: int, value: bytes
 ) -> Record:
-    """Sign a record. Raises `RecordError` when key, kind or value is out of bounds."""
+    """Sign a record. Raises `RecordError` if the key, the kind or the value is out of bounds."""
     if len(key) != 20:
         raise RecordError(f"a key has 20 bytes, not {len(key)}")
     if not 1 <= len(kind) <= KIND_CHARS_MAX or not kind.isascii():
@@ -84,10 +88,9 @@ def make_record(
 
 
 def verify_record(grid: bytes, record: Record, now_s: float) -> None:
-    """Raises `RecordError` when the record is expired, lives too long, or its signature doesn't
-    fit.
+    """Raise `RecordError` if the record has expired, expires too late or has a bad signature.
 
-    That its issuer is a member is checked apart, where the issuer's chain is known.
+    The caller must check separately that the issuer is a member.
     """
     if record.expires_s <= now_s:
         raise RecordError("expired")
@@ -103,14 +106,14 @@ def verify_record(grid: bytes, record: Record, now_s: float) -> None:
 
 
 def supersedes(new: Record, old: Record) -> bool:
-    """Whether `new` takes the place of `old`, both of one key, issuer and kind."""
+    """Return whether `new` replaces `old`. Both must have the same key, issuer and kind."""
     if new.seq != old.seq:
         return new.seq > old.seq
     return encode(new) > encode(old)
 
 
 def newest(records: Iterable[Record]) -> list[Record]:
-    """The winning record of each (key, issuer, kind), in a fixed order."""
+    """Return the newest record for each key, issuer and kind, in a deterministic order."""
     best: dict[tuple[bytes, bytes, str], Record] = {}
     for record in records:
         slot = (record.key, record.issuer, record.kind)

@@ -1,17 +1,26 @@
-"""The statements about membership that a peer holds, and what follows from them (`Amendments`).
+"""The roster: one peer's copy of all signed statements about the grid's membership.
 
-Rules this file keeps:
+A certificate cannot be changed once it is signed, and a grid has no central server that could
+record later events. Members therefore sign statements (`dht.core.statements`): admissions,
+revocations, extensions of certificates, and withdrawals of invites. Peers exchange statements in
+batches called pages. Each peer applies the same rules to its statements to compute `Amendments`,
+which say which certificates are still valid.
 
-- a revocation is never dropped. It is taken only while its signer is a member here, so a revoked
-  admin can't strike back; and passed on in the order taken, so what it signed before stays;
-- a certificate is void if the chain that sponsored it is revoked: neither a renewal nor an invite
-  that is redeemed where the news hasn't arrived gets around a revocation;
-- of more joiners than an invite allows, those stay that the inviter admitted itself, then the
-  earliest, then those with the lowest keys;
-- an expired signer counts only on the word of a member that may invite (`vouched`): that is how a
-  newcomer learns what was signed in time;
-- each kind of statement has room of its own, and so have this peer's: no flood keeps out a
-  revocation, or this peer's invitees.
+- A revocation is never dropped. It is accepted only while its signer is still a member, so a
+  revoked admin cannot retaliate. Revocations are passed on in the order in which they were
+  accepted, so those that an admin signed before its own revocation stay in force.
+- A certificate is void if its sponsor is revoked. The sponsor is the inviter's chain or, for a
+  renewal, the member's previous chain. A revoked member therefore gains nothing by renewing or by
+  using its invite at a peer that has not yet heard of the revocation.
+- Peers that cannot reach each other may admit more machines than an invite allows. The machines
+  that the inviter admitted itself rank first, then the earliest, then those with the lowest keys.
+  For example, if a single-use invite admits A at 10:00 and B at 10:05 on two sides of a partition,
+  and the inviter admitted neither itself, then B's certificate becomes void when the sides meet.
+- A new member must be able to learn statements whose signers have since expired. Such a statement
+  is accepted only from a sender that has the `INVITE` role (the `vouched` argument).
+- Each kind of statement has its own size quota, and this peer's own statements have separate
+  quotas. A flood of other statements therefore cannot keep out a revocation or the machines that
+  this peer invites.
 """
 
 from __future__ import annotations
@@ -42,12 +51,12 @@ from dht.core.statements import (
 )
 
 ROOM_BYTES = 4 << 20
-"""For each kind: about 3,000 admissions, or 10,000 revocations."""
+"""The quota for each kind of statement. It holds about 3,000 admissions or 10,000 revocations."""
 PAGE_BYTES = 128 << 10
-"""Statements sent at once, but for the last of them: a tenth of a second of checking signatures."""
+"""A page ends with the statement that reaches this size. Verifying a page takes about 0.1 s."""
 DISPUTE_S = 7 * 86_400
-"""For so long after an invite's expiry a joiner can lose its place to news from across a
-partition.
+"""A machine can lose its admission to a conflicting statement for this long after its invite
+expired. The period gives a network partition time to heal.
 """
 CLOCK_SKEW_S = 86_400
 
@@ -55,13 +64,16 @@ T = TypeVar("T")
 
 
 def name_of(statement: Statement) -> bytes:
-    """Return what peers call a statement when they compare theirs. A certificate has one
+    """Return the hash that identifies a statement when peers compare their rosters.
+
+    An admission is identified by its certificate, so that each certificate has at most one
     admission.
     """
     return digest(statement.chain[-1:] if isinstance(statement, Admitted) else statement)
 
 
 def _rank(admitted: Admitted) -> tuple[bool, int, bytes]:
+    """Return the sort key for uses of one invite. The lowest keys keep their admission."""
     return signer(admitted) != admitted.sponsor[-1].key, admitted.at_s, admitted.claim.key
 
 
@@ -75,14 +87,16 @@ def _page(statements: Iterable[Statement]) -> Iterator[Statement]:
 
 
 class Roster:
-    """One peer's statements. `me` is its key; `amendments` is kept up to date."""
+    """One peer's statements. `me` is the peer's public key. `amendments` is updated in place."""
 
     def __init__(self, grid: bytes, me: bytes, amendments: Amendments | None = None) -> None:
         self.amendments = amendments or Amendments()
         self.statements: dict[bytes, Statement] = {}
-        """By name, in the order taken."""
+        """The statements by `name_of`, in the order in which they were accepted."""
         self.digest = b""
-        """The same on peers that hold the same; empty while there is nothing."""
+        """A hash that is equal on peers with the same statements. It is empty for an empty
+        roster.
+        """
         self._grid = grid
         self._me = me
         self._bytes: Counter[object] = Counter()
@@ -90,15 +104,19 @@ class Roster:
         self._withdrawals: dict[bytes, list[Withdrawal]] = {}
 
     def all(self, kind: type[T]) -> list[T]:
-        """Return the statements of one kind, in the order taken."""
+        """Return the statements of one kind, in the order in which they were accepted."""
         return [each for each in self.statements.values() if isinstance(each, kind)]
 
     def origin(self, chain: Chain) -> Chain:
-        """Return a member's certificate after those of its inviters, whoever has signed them since.
+        """Return the certificates of a member's line of inviters, ending with the member's own.
 
-        Return () if the admissions go in a circle: one of them is a lie, and nothing shows which.
-        So, too, while one is missing in a grid that has recorded them from the start: it may be a
-        renewal.
+        The result can differ from `chain`, which shows who signed each certificate. The signer may
+        be another member that acted for the inviter, or that renewed the certificate later.
+
+        Return () if the line cannot be determined. This happens if the admissions form a cycle,
+        since one of them must be false. It also happens if the owner changes at a certificate whose
+        admission is missing, in a grid that has recorded admissions from its start, since that
+        certificate may be a renewal.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -125,42 +143,45 @@ class Roster:
     # ---- invites ----
 
     def uses(self, invite: bytes, terms: bytes) -> list[Admitted]:
-        """Return one admission for each joiner with this invite, the best ranked first."""
+        """Return one admission for each machine that used this invite, the best ranked first."""
         best: dict[bytes, Admitted] = {}
         for admitted in sorted(self._uses.get((invite, terms), ()), key=_rank):
             best.setdefault(admitted.claim.key, admitted)
         return list(best.values())
 
     def withdrawals(self, invite: bytes, inviter: bytes) -> list[Withdrawal]:
-        """Return the withdrawals of an invite that count."""
+        """Return the withdrawals of an invite that were signed by `inviter` or by an admin."""
         found = self._withdrawals.get(invite, ())
         return [
             each for each in found if signer(each) == inviter or each.chain[-1].roles & Role.ADMIN
         ]
 
     def _losers(self, invite: bytes, terms: bytes) -> list[Admitted]:
+        """Return the admissions that exceed the invite's uses or that a withdrawal excludes."""
         uses = self.uses(invite, terms)
         assert uses[0].grant is not None
         inviter = uses[0].sponsor[-1].key
-        # it can't take its own word back
+        # The inviter cannot retract an admission that it signed itself.
         certain = {each.claim.key for each in uses if signer(each) == inviter}
         winners = certain | {each.claim.key for each in uses[: uses[0].grant.uses]}
         for withdrawal in self.withdrawals(invite, inviter):
             winners &= {*withdrawal.joined, *(certain if signer(withdrawal) == inviter else ())}
         return [each for each in self._uses[invite, terms] if each.claim.key not in winners]
 
-    # ---- taking statements in ----
+    # ---- accepting statements ----
 
     def add(self, statement: Statement, now_s: float) -> None:
-        """Take a statement made here. Raises `MembershipError`."""
+        """Add a statement that was made on this peer. Raises `MembershipError` if it is refused."""
         if name_of(statement) not in self.statements:
             self._check(statement, now_s, vouched=False)
             self._keep(statement)
             self._settle(now_s)
 
     def take(self, page: bytes, now_s: float, *, vouched: bool) -> list[bytes]:
-        """Take what holds of another peer's page; return the names of all on it. Raises
-        `CodecError`.
+        """Add the valid statements of another peer's page, and skip the invalid ones.
+
+        Return the names of all statements on the page. If `vouched` is true, statements by expired
+        signers are accepted too. Raises `CodecError` if the page is malformed.
         """
         names, count = [], len(self.statements)
         for statement in _page(decode(page, tuple[Statement, ...])):
@@ -176,8 +197,10 @@ class Roster:
         return names
 
     def overruled(self, page: bytes) -> list[bytes]:
-        """Return the admins that are revoked here, but whose word against a member counts for a
-        page's sender.
+        """Return the signers of revocations on `page` that this peer rejects as revoked admins.
+
+        Revocations whose keys are all revoked here anyway are ignored. A non-empty result means
+        that this peer and the page's sender disagree about who is a member.
         """
         known = self.amendments
         return [
@@ -189,7 +212,7 @@ class Roster:
         ]
 
     def restore(self, saved: bytes) -> None:
-        """Take back what `dump` returned, unchecked. Raises `CodecError`."""
+        """Load the output of `dump` without verifying it again. Raises `CodecError`."""
         for statement in decode(saved, tuple[Statement, ...]):
             self._keep(statement)
         self._settle(ANY_TIME)
@@ -200,7 +223,8 @@ class Roster:
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
-            # a key in a drawer can't renew itself
+            # A recovery key is an admin's key that is kept offline and cannot renew itself. An
+            # admin may therefore be extended up to its certificate's own expiry.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:
@@ -209,7 +233,7 @@ class Roster:
                 leaf.subject in self.amendments.extended
                 and self._bytes[self._room(statement)] < 2 * ROOM_BYTES
             ):
-                return  # it replaces one
+                return  # It replaces an older extension, so it may exceed the quota.
         if any(
             each.grant and each.grant.expires_s + DISPUTE_S < now_s
             for each in self._displaced(statement)
@@ -219,7 +243,7 @@ class Roster:
             raise MembershipError("the list of members is full: revoke who has filled it")
 
     def _displaced(self, new: Statement) -> list[Admitted]:
-        """Return the joiners that would lose their places."""
+        """Return the admissions that would become void if `new` were accepted."""
         if isinstance(new, Withdrawal):
             uses = [
                 each
@@ -234,6 +258,7 @@ class Roster:
         return []
 
     def _room(self, statement: Statement) -> object:
+        """Return the name of the quota that the statement counts against."""
         own = signer(statement) == self._me
         if isinstance(statement, Admitted) and statement.grant is not None:
             return "invited", own and statement.sponsor[-1].key == self._me
@@ -255,9 +280,10 @@ class Roster:
                     statement
                 )
 
-    # ---- what follows ----
+    # ---- computing the amendments ----
 
     def _settle(self, now_s: float) -> None:
+        """Recompute the set of void certificates and the roster's digest."""
         self._prune(now_s)
         void = self.amendments.void = {
             each.chain[-1].signature for use in self._uses for each in self._losers(*use)
@@ -276,8 +302,10 @@ class Roster:
         self.digest = digest(sorted(self.statements)) if self.statements else b""
 
     def _prune(self, now_s: float) -> None:
-        """Drop replaced extensions; where room is short, also what is about machines that are out
-        anyway.
+        """Drop the extensions that newer ones have replaced.
+
+        If a quota is at least half full, also drop its statements about expired or revoked
+        machines. Revocations are never dropped.
         """
         known = self.amendments
         anyway = Amendments(revoked=known.revoked, kept=known.kept, extended=known.extended)
@@ -305,18 +333,22 @@ class Roster:
             for name, statement in needed.items():
                 self._keep(statement, name)
 
-    # ---- handing statements out ----
+    # ---- sending and saving statements ----
 
     def dump(self) -> bytes:
-        """Return all statements, for the disk."""
+        """Return all statements, encoded for saving to disk."""
         return encode(list(self.statements.values()))
 
     def page(self, held: Container[bytes] = ()) -> bytes:
-        """Return the next statements for a peer that holds those with these names."""
+        """Return the next page for a peer that already has the statements named in `held`."""
         return self._in_order([each for name, each in self.statements.items() if name not in held])
 
     def evidence(self) -> bytes:
-        """Return a page that shows those who are out that they are, and little else."""
+        """Return a page that proves to removed members that they were removed.
+
+        The receiver is not a member, so the page contains only revocations, withdrawals, void
+        admissions and the admissions that competed with them.
+        """
         void = [
             each for each in self.all(Admitted) if each.chain[-1].signature in self.amendments.void
         ]
@@ -325,10 +357,15 @@ class Roster:
         return self._in_order([*self.all(Revocation), *self.all(Withdrawal), *admissions])
 
     def _in_order(self, statements: list[Statement]) -> bytes:
-        """Winners go before losers, so that no dispute is too late for a newcomer."""
+        """Encode the first page of `statements`, in an order in which the receiver can accept them.
+
+        Admissions are sorted by rank. If a losing admission came first, a new member could reject
+        the winning one as too late to dispute the invite (see `DISPUTE_S`).
+        """
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
-        # a joiner's own chain may depend on it
+        # This peer's own extension is sent first, because the chain of a machine that this peer
+        # admits may be valid only with it.
         extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
         return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))

@@ -1,8 +1,11 @@
-"""What members sign about membership besides certificates. `roster.py` collects and judges it.
+"""The signed statements that record changes of membership, and the checks of their signatures.
 
-Here only signatures and roles are checked: whether a signer is still a member depends on the time
-and on other statements. An admission needs the newcomer's own signature, and that of the invite's
-key: nobody can use up an invite that it doesn't hold.
+There are four kinds: `Admitted`, `Revocation`, `Withdrawal` and `Extension`. This module checks
+only signatures and roles. `dht.core.roster` collects the statements and decides whether a signer is
+still a member, which depends on the time and on other statements.
+
+An admission by invite contains a signature of the new machine and a signature of the invite's key.
+A member that does not have the secret invite therefore cannot use it up with false admissions.
 """
 
 from __future__ import annotations
@@ -22,12 +25,15 @@ CLAIM_DOMAIN = "grid/claim/1"
 INVITE_USE_DOMAIN = "grid/invite-use/1"
 NAME_CHARS_MAX = 64
 KEYS_MAX = 4_096
-"""In each list of a revocation, which then takes under 400 KB."""
+"""The most entries in each list of a revocation. It keeps a revocation below 400 KB."""
 
 
 class Claim(Struct, frozen=True):
-    """`key` asks for a certificate. `terms`: those of its invite, or the digest of the chain it
-    has.
+    """A request for a certificate, signed by the machine that holds `key`.
+
+    For a machine that joins, `terms` is the hash of its invite's terms and `invite_signature`
+    proves that it has the invite. For a renewal, `terms` is the hash of the machine's current
+    chain.
     """
 
     key: Bytes32
@@ -38,10 +44,11 @@ class Claim(Struct, frozen=True):
 
 
 class Admitted(Struct, frozen=True, tag=1):
-    """The issuer of the last certificate of `chain` says why it signed that.
+    """A statement in which the issuer of the last certificate of `chain` justifies issuing it.
 
-    `sponsor` is the chain that entitled the claimant: its inviter's, or without a `grant` its own
-    earlier one. The grant comes without its chain.
+    For a machine that joined, `grant` is the inviter's permission (with its `chain` left empty) and
+    `sponsor` is the inviter's chain. For a renewal, `grant` is None and `sponsor` is the member's
+    previous chain.
     """
 
     chain: Chain
@@ -53,7 +60,10 @@ class Admitted(Struct, frozen=True, tag=1):
 
 
 class Revocation(Struct, frozen=True, tag=2):
-    """An admin throws `keys` out, and with them whoever came in through them, except for `kept`."""
+    """A statement by which an admin removes `keys` from the grid.
+
+    The members that joined through those keys are removed too, except for those in `kept`.
+    """
 
     chain: Chain
     keys: Annotated[tuple[Bytes32, ...], msgspec.Meta(min_length=1, max_length=KEYS_MAX)]
@@ -62,7 +72,10 @@ class Revocation(Struct, frozen=True, tag=2):
 
 
 class Withdrawal(Struct, frozen=True, tag=3):
-    """Its inviter or an admin ends an invite: it lets in nobody but those who have `joined`."""
+    """A statement by which the inviter or an admin cancels an invite.
+
+    The machines in `joined` have already used the invite and stay members.
+    """
 
     chain: Chain
     invite: Bytes32
@@ -71,7 +84,10 @@ class Withdrawal(Struct, frozen=True, tag=3):
 
 
 class Extension(Struct, frozen=True, tag=4):
-    """A member is still there: its certificate holds until then, whatever expires above it."""
+    """A statement by which an active member extends its own certificate until `until_s`.
+
+    The extension holds even if earlier certificates of the member's chain expire.
+    """
 
     chain: Chain
     until_s: Seconds
@@ -99,7 +115,10 @@ def signer(statement: Statement) -> bytes:
 
 
 def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
-    """Return the request for a certificate by the holder of an invite, or of another chain."""
+    """Return a signed request for a certificate.
+
+    `title` is the invite of a machine that joins, or the current chain of a member that renews.
+    """
     if isinstance(title, Invite):
         terms, proof = title.terms, title.key.sign(INVITE_USE_DOMAIN, identity.public)
     else:
@@ -113,14 +132,17 @@ def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
 def self_admitted(
     chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float
 ) -> Admitted:
-    """Return the statement that gives a name to a member that nobody invited: a founder, a recovery
+    """Return an admission that records the name of an uninvited member: a founder or a recovery
     key.
     """
     return signed(Admitted(chain, make_claim(member, name, chain), chain, None, int(now_s)), issuer)
 
 
 def verify_statement(grid: bytes, statement: Statement) -> None:
-    """Raise `MembershipError` unless somebody signed this who was entitled to at some time."""
+    """Raise `MembershipError` unless the signatures are valid and the signer has the needed role.
+
+    Expiry and revocation are not checked.
+    """
     leaf = verify_chain(grid, statement.chain, ANY_TIME)
     if isinstance(statement, Revocation) and not leaf.roles & Role.ADMIN:
         raise MembershipError("only an admin may revoke")

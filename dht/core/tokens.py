@@ -1,13 +1,14 @@
-"""Address tokens: the proof that a sender receives at the address it writes from (as QUIC's Retry,
-RFC 9000 section 8.1).
+"""Address tokens, which prove that a sender can receive datagrams at its source address.
 
-A token is a keyed hash of (sender's key, its address, time slot), so the giver stores nothing.
-Rules this file keeps:
+The source address of a UDP datagram is easy to forge. An attacker could send small requests in a
+victim's name, so that large answers flood the victim. A peer therefore first replies with only a
+token, and answers in full when the request is repeated with that token. QUIC's Retry packet works
+in the same way (RFC 9000, section 8.1).
 
-- a token is worth nothing to another key, from another address, at another peer, or after two
-  slots: that is what keeps recorded requests from being replayed and small questions from being
-  turned into large answers for a third party;
-- the secret is drawn from the caller's generator and never leaves.
+A token is a keyed hash of the sender's public key, its address and the current time slot, so the
+peer that issues it stores nothing. A token is valid only for that key and address, at that peer,
+and for two slots. This also limits the replay of recorded requests. The hash's secret key comes
+from the caller's random generator and is never sent.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ from dht.core.codec import encode
 from dht.core.datagram import TOKEN_BYTES
 
 SLOT_S = 60.0
-"""A token lives one to two slots: rarely fetched anew, and short for changing addresses."""
+"""The length of a time slot. A token is valid for one to two slots, so it rarely has to be fetched
+again but expires soon after an address changes.
+"""
 
 
 class Tokens:
-    """Gives and checks tokens. `now_s` is monotonic."""
+    """Issues and checks address tokens. `now_s` is monotonic time."""
 
     def __init__(self, rng: random.Random) -> None:
         self._secret = rng.randbytes(32)
@@ -34,11 +37,11 @@ class Tokens:
         return hashlib.blake2b(name, digest_size=TOKEN_BYTES, key=self._secret).digest()
 
     def give(self, key: bytes, address: tuple[str, int], now_s: float) -> bytes:
-        """The token for `key` at `address` now."""
+        """Return the current token for `key` at `address`."""
         return self._token(key, address, int(now_s / SLOT_S))
 
     def check(self, token: bytes, key: bytes, address: tuple[str, int], now_s: float) -> bool:
-        """Whether this token was given to `key` at `address` in this slot or the one before."""
+        """Return whether `token` was issued to `key` at `address` in this or the previous slot."""
         slot = int(now_s / SLOT_S)
         return any(
             hmac.compare_digest(token, self._token(key, address, s)) for s in (slot, slot - 1)

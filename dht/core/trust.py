@@ -1,10 +1,13 @@
-"""Whose certificates this peer has seen and verified: chains by key, bounded.
+"""A cache of other members' verified certificate chains, indexed by public key.
 
-Rules this file keeps:
+A DHT datagram is too small to carry its sender's chain. Peers exchange certificates once, and the
+DHT then looks up the sender of each datagram here.
 
-- nothing is kept that wasn't verified from the root down; each certificate is verified once;
-- expiry and revocation are looked at on every use, for every link;
-- the least recently used goes first, so strangers' hellos can't fill memory, nor can members'.
+- A chain is stored only after it has been verified from the root. Certificates can arrive a few at
+  a time, and each is verified once.
+- Expiry and revocation are checked for the whole chain on every use.
+- The cache is bounded and evicts the least recently used chain, so other peers cannot fill this
+  peer's memory with certificates.
 """
 
 from __future__ import annotations
@@ -22,13 +25,15 @@ from dht.core.membership import (
 )
 
 KEYS_MAX = 4_096
-"""Keys whose chains are kept: 200 B each, as chains share their beginnings."""
+"""The most chains in the cache. Each takes about 200 B, because chains share their prefixes."""
 FORMER_MAX = 256
-"""Chains of revoked and expired keys, kept apart: members' chains may lead through them."""
+"""The most chains of revoked or expired keys. They are cached separately, because the chain of a
+valid member can contain such a key.
+"""
 
 
 class Trust:
-    """The verified chains, this peer's own among them for ever."""
+    """The cache of verified chains. This peer's own chain is always available."""
 
     def __init__(self, membership: Membership, keys_max: int = KEYS_MAX) -> None:
         self._membership = membership
@@ -40,11 +45,13 @@ class Trust:
         return len(self._chains)
 
     def __contains__(self, key: bytes) -> bool:
-        """Whether `key` was a member when it was last looked at."""
+        """Return whether `key` was a member when it was last checked."""
         return key in self._chains
 
     def chain(self, key: bytes, now_s: float) -> Chain | None:
-        """The valid chain of `key`, or None. `now_s` is unix time."""
+        """Return the chain of `key` if it is known and valid at the Unix time `now_s`, or else
+        None.
+        """
         if key == self._membership.identity.public:
             return self._membership.chain
         chain = self._chains.get(key)
@@ -57,15 +64,15 @@ class Trust:
         return chain
 
     def member(self, key: bytes, now_s: float) -> Certificate | None:
-        """The certificate of `key` if it is a member as far as this peer knows."""
+        """Return the certificate of `key`, or None if `key` is not known to be a member."""
         chain = self.chain(key, now_s)
         return None if chain is None else chain[-1]
 
     def learn(self, certificates: Iterable[Certificate], now_s: float) -> None:
-        """Take in certificates, each signed by the root or by a key known already (root-first
-        within the call).
+        """Verify and store `certificates`, which must be ordered root first.
 
-        Raises `MembershipError` at the first that isn't properly signed; those before it stay.
+        Each must be signed by the root or by a key whose chain is already known. Raises
+        `MembershipError` at the first invalid certificate, and keeps the ones before it.
         """
         for certificate in certificates:
             held = self.chain(certificate.key, now_s)
@@ -101,7 +108,9 @@ class Trust:
             table.popitem(last=False)
 
     def _worth(self, chain: Chain) -> tuple[int, float, int]:
-        """Roles come first: anybody who may invite can sign a lesser certificate for another's
-        key.
+        """Return a sort key for choosing between two chains for one key. The greater chain is kept.
+
+        Roles are compared first, because any inviter can sign a certificate with fewer roles for
+        another member's key, and that certificate must not displace the real one.
         """
         return chain[-1].roles, self._membership.amendments.expiry_s(chain), -len(chain)

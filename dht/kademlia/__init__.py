@@ -1,1 +1,9 @@
-"""The Kademlia protocol, built on the `kademlia` package."""
+"""The Kademlia protocol, built on the `kademlia` package. `dht.node` assembles these parts.
+
+- `rpc.py` sends requests and matches answers, and `throttle.py` rate-limits incoming requests.
+- `introductions.py` exchanges certificates with a new peer.
+- `protocol.py` makes and answers each kind of request.
+- `contact.py` and `routing.py` hold the known peers, and `saved.py` writes them to disk.
+- `crawling.py` performs lookups, and `storage.py` stores records.
+- `upkeep.py` does the background work, at the intervals in `tuning.py`.
+"""

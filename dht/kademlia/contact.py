@@ -1,10 +1,8 @@
-"""Contacts: where a peer can be reached, as the kademlia package's nodes, and what this peer
-remembers of each.
+"""Contacts, which are other peers' keys and addresses, and the state that the DHT keeps for each.
 
-Rules this file keeps:
-
-- a contact's id is the hash of its key, never something it says;
-- what is remembered of peers is bounded; the least recently used is forgotten first.
+A contact's id is always computed from its public key, so a peer cannot claim another id. The state
+includes round-trip time estimates, from which `dht.kademlia.rpc` derives its timeouts. The state of
+the least recently used peer is evicted when the table is full.
 """
 
 from __future__ import annotations
@@ -20,19 +18,21 @@ from dht.core.identity import PeerId, peer_id
 from dht.network import Address
 
 PEERS_REMEMBERED_MAX = 4_096
-"""Peers whose token and round trip time are remembered, about 300 B each."""
+"""The most peers whose state is kept. Each takes about 300 bytes."""
 RTT_GAIN = 0.25
-"""Weight of a new sample in what a peer needs beyond the usual round trip time."""
+"""The weight of a new sample in the moving average `PeerState.beyond_usual_s`."""
 USUAL_RTT_S = 0.05
-"""Taken for the usual round trip until some were measured."""
+"""The initial estimate of the average round-trip time."""
 USUAL_RTT_GAIN = 0.2
-"""Weight of a new sample, of any peer, in the usual round trip time."""
+"""The weight of a new sample in the average round-trip time over all peers."""
 FALL_FACTOR = 3
-"""Shorter round trips are believed this much sooner: a short wait costs only a datagram."""
+"""A sample below the average weighs this many times more, because a timeout that is too short costs
+only one extra datagram.
+"""
 
 
 class Contact(KademliaNode):  # type: ignore[misc]
-    """A peer's key and address. Two contacts are equal when both are."""
+    """A peer's public key and address. Two contacts are equal if their keys and addresses are."""
 
     id: PeerId
     long_id: int
@@ -56,7 +56,7 @@ class Contact(KademliaNode):  # type: ignore[misc]
 
 
 class Target(KademliaNode):  # type: ignore[misc]
-    """A point in the id space: what a lookup looks for."""
+    """The id that a lookup searches for."""
 
     def __init__(self, id_: bytes) -> None:
         super().__init__(id_)
@@ -64,33 +64,38 @@ class Target(KademliaNode):  # type: ignore[misc]
 
 @dataclass
 class PeerState:
-    """What is remembered of one peer. Times are monotonic seconds."""
+    """The state that is kept for one peer. Times are monotonic seconds."""
 
     token: bytes = NO_TOKEN
+    """The token that the peer at `token_address` issued, which our requests must include."""
     token_address: Address | None = None
-    # its smoothed round trip time, less the usual one at each measurement
     beyond_usual_s: float = 0.0
+    """The moving average of the amount by which this peer's round trips exceed the overall
+    average.
+    """
     heard_s: float = float("-inf")
     misses: int = 0
     missed_s: float = float("-inf")
-    heard_at: Address | None = None  # from where it last spoke as a member
-    advertised: Address | None = None  # where it wants to be contacted, once proven
+    heard_at: Address | None = None
+    """The source address of the peer's last verified datagram."""
+    advertised: Address | None = None
+    """The address that the peer asked us to use, set only after the peer has answered there."""
 
 
 class PeerStates:
-    """The memory of peers by id."""
+    """The `PeerState` of each recently used peer, by id."""
 
     def __init__(self, peers_max: int = PEERS_REMEMBERED_MAX) -> None:
         self._states: OrderedDict[bytes, PeerState] = OrderedDict()
         self._peers_max = peers_max
         self.usual_rtt_s = USUAL_RTT_S
-        """Smoothed over all peers: what to expect of one that wasn't measured yet."""
+        """The average round-trip time over all peers, which is also the estimate for a new peer."""
 
     def __len__(self) -> int:
         return len(self._states)
 
     def of(self, id_: bytes) -> PeerState:
-        """The state of a peer, a fresh one if it isn't remembered."""
+        """Return a peer's state, creating it if necessary, and mark it as recently used."""
         state = self._states.get(id_)
         if state is None:
             state = self._states[id_] = PeerState()
@@ -101,16 +106,17 @@ class PeerStates:
         return state
 
     def peek(self, id_: bytes) -> PeerState | None:
-        """The state of a peer if it is remembered; doesn't count as use."""
+        """Return a peer's state or None, without marking it as recently used."""
         return self._states.get(id_)
 
     def sample(self, id_: bytes, rtt_s: float, *, is_exact: bool) -> None:
-        """Take in a round trip to a peer: measured, or an upper bound where several sendings
-        preceded the answer.
+        """Record a round-trip time to a peer.
 
-        Of the peer itself only what was measured says something (Karn's rule). The usual time takes
-        in both: else, on a machine that got slower than the first wait, no sample were ever taken,
-        each request were sent three times, and what is busy made busier.
+        `is_exact` is false if the request was retransmitted, in which case `rtt_s` is only an upper
+        bound. The peer's own estimate uses only exact samples (Karn's algorithm). The overall
+        average uses all samples. Otherwise a machine that became slower than the first timeout
+        would never get a sample, and would add to its overload by sending every request three
+        times.
         """
         if is_exact:
             state = self.of(id_)
@@ -120,8 +126,10 @@ class PeerStates:
         self.usual_rtt_s = _smoothed(self.usual_rtt_s, rtt_s, USUAL_RTT_GAIN)
 
     def rtt_s(self, id_: bytes) -> float:
-        """What a round trip to this peer should take: the usual time, which follows how busy this
-        machine is, and what the peer needs beyond that."""
+        """Return the expected round-trip time to a peer.
+
+        It is the overall average, which reflects this machine's load, plus the peer's own offset.
+        """
         state = self._states.get(id_)
         return max(0.0, self.usual_rtt_s + (0.0 if state is None else state.beyond_usual_s))
 

@@ -1,16 +1,17 @@
-"""Lookups: the kademlia package's crawls, with requests always under way instead of rounds.
+"""Kademlia lookups, which find the peers nearest to an id by asking ever nearer peers.
 
-Rules this file keeps:
+The `kademlia` package calls a lookup a crawl. It sends requests in rounds and waits for each round
+to finish, so one dead peer delays the whole lookup. The crawls here keep `ALPHA` requests in flight
+instead. A request that takes longer than is usual for its peer is marked as slow. It stays open but
+does not count towards `ALPHA`, so another peer is asked in the meantime.
 
-- alpha requests are under way at all times; one that takes longer than its peer usually does no
-  longer counts, another is asked beside it: the dead stall nobody;
-- a lookup is over when the nearest that answer have answered; whoever is slow is not waited for if
-  there are enough;
-- whoever failed is not asked again in this lookup, however many others name it;
-- whoever has named several that don't answer can't crowd out the contacts that others name;
-- a cancelled or finished lookup leaves nothing behind; contacts found slow are told to the
-  protocol, which checks them;
-- a lookup asks a bounded number of contacts for a bounded time.
+- A lookup ends when the wanted number of nearest peers have answered, not counting slow and failed
+  peers. It waits for slow peers only if too few others have answered.
+- A peer that failed is not asked again in the same lookup, even if other peers report it.
+- A hostile peer could report many dead contacts to crowd out the real ones. Once several contacts
+  from one peer have not answered, its remaining contacts are asked last.
+- No task outlives a lookup. At the end, the slow contacts are scheduled for a ping.
+- The number of requests and the duration of a lookup are bounded.
 """
 
 from __future__ import annotations
@@ -28,28 +29,30 @@ from dht.kademlia.protocol import Protocol
 from dht.kademlia.rpc import Unanswered
 
 ALPHA = 5
-"""Requests under way. The paper's 3 waits too long for the dead when a third of a grid is gone."""
+"""The number of requests in flight. The Kademlia paper's 3 is too slow when a third of the grid is
+down.
+"""
 SLOW_S_MIN = 0.15
-"""No contact is called slow sooner, however near it is: processes pause."""
+"""The minimum wait before a request counts as slow, because even a nearby process can pause."""
 CRAWL_S_MAX = 8.0
-"""A lookup ends with what it has by then."""
+"""After this time, a lookup returns the results that it has."""
 ASKED_MAX = 160
-"""Contacts asked in one lookup: an ordinary one in 10,000 peers asks 30."""
+"""The most contacts asked in one lookup. A normal lookup among 10,000 peers asks about 30."""
 FALSE_LEADS_MAX = 5
-"""Contacts named by one peer that may be silent before the rest of them come last."""
+"""Once this many contacts reported by one peer are slow or have failed, the rest are asked last."""
 PAGES_MAX = 64
-"""Pages of records read from one holder: every record a key may have, one a page."""
+"""The most pages read from one peer. It covers a full key even with one record on each page."""
 
 CENSUS_ALPHA = 16
-"""Members visited at a time when all are."""
+"""The number of members that a `Census` contacts concurrently."""
 MEMBERS_MAX = 20_000
-"""Members one census visits; a few seconds for each thousand."""
+"""The most members that a `Census` contacts. Each thousand takes a few seconds."""
 
 Ask = Callable[[Contact, KademliaNode], Awaitable[list[Contact]]]
 
 
 class Crawl(SpiderCrawl):  # type: ignore[misc]
-    """Finds the `want` contacts nearest to `node` that answer."""
+    """A lookup of the `want` responsive contacts nearest to `node`, starting from `peers`."""
 
     def __init__(
         self,
@@ -63,13 +66,16 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         self.want = want
         self.answered: dict[bytes, Contact] = {}
         self.failed: dict[bytes, None] = {}
-        self._slow_at_s: dict[bytes, tuple[float, Contact]] = {}  # under way, not slow yet
-        self._slow: dict[bytes, Contact] = {}  # under way and slow
-        self._named_by: dict[bytes, list[bytes]] = {}  # of contacts that aren't in the table
+        # The requests in flight that are not slow yet, with the time at which each becomes slow.
+        self._slow_at_s: dict[bytes, tuple[float, Contact]] = {}
+        # The requests in flight that are slow.
+        self._slow: dict[bytes, Contact] = {}
+        # The peers that reported each contact that is not in the routing table.
+        self._named_by: dict[bytes, list[bytes]] = {}
         self._changed = trio.Event()
 
     async def find(self) -> list[Contact]:
-        """The nearest contacts that answered, nearest first."""
+        """Run the lookup and return the nearest contacts that answered, nearest first."""
         return await self._find(self.protocol.call_find_node)
 
     async def _find(self, rpcmethod: Ask) -> list[Contact]:
@@ -86,11 +92,11 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         return self.in_order()[: self.want]
 
     def in_order(self) -> list[Contact]:
-        """All that answered, nearest first."""
+        """Return all contacts that have answered, nearest first."""
         return sorted(self.answered.values(), key=self.node.distance_to)
 
     def _candidates(self) -> list[Contact]:
-        """The nearest contacts not known to be dead or slow."""
+        """Return the nearest contacts that have not failed and are not slow."""
         nodes = [node for _, node in sorted(self.nearest.heap, key=lambda entry: entry[0])]
         silent = Counter(
             by for id_ in (*self.failed, *self._slow) for by in self._named_by.get(id_, ())
@@ -107,7 +113,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         ]
 
     def _launch(self, nursery: trio.Nursery, ask: Ask) -> None:
-        """Start requests until alpha are under way that aren't slow."""
+        """Start requests until `alpha` requests that are not slow are in flight."""
         now_s = trio.current_time()
         for id_, (at_s, contact) in list(self._slow_at_s.items()):
             if at_s <= now_s:
@@ -154,7 +160,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         return not self._slow_at_s and not self._slow
 
     def _satisfied(self) -> bool:
-        """Whether nothing more is needed, whoever hasn't answered yet."""
+        """Return whether the lookup can end early. Subclasses override this method."""
         return False
 
     async def _wait(self) -> None:
@@ -165,7 +171,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
 
 
 class ContactCrawl(Crawl):
-    """Finds one contact by its id."""
+    """A lookup of one peer by its id."""
 
     async def locate(self) -> Contact | None:
         await self.find()
@@ -176,8 +182,9 @@ class ContactCrawl(Crawl):
 
 
 class ValueCrawl(Crawl):
-    """Collects the records under `key` from the `want` contacts nearest to `node`, one of its
-    places.
+    """A lookup that collects the records under `key` from the `want` contacts nearest to `node`.
+
+    `node` is the key itself or its antipode (see `dht.core.records.antipode`).
     """
 
     def __init__(
@@ -195,7 +202,7 @@ class ValueCrawl(Crawl):
         self.records: dict[bytes, Record] = {}
 
     async def collect(self) -> list[Record]:
-        """The newest record of each issuer and kind, each verified."""
+        """Run the lookup and return the newest verified record of each issuer and kind."""
         await self._find(self._ask_for_records)
         return newest(self.records.values())
 
@@ -227,7 +234,9 @@ class ValueCrawl(Crawl):
 
 
 class Census:
-    """Visits every member that can be reached, asking each for its own neighbourhood."""
+    """A traversal of the whole grid, which asks each reachable member for its nearest
+    neighbours.
+    """
 
     def __init__(self, protocol: Protocol, alpha: int = CENSUS_ALPHA) -> None:
         self._protocol = protocol
@@ -237,7 +246,7 @@ class Census:
         self._alpha = alpha
 
     async def count(self) -> list[Contact]:
-        """The members that answered, without this peer itself."""
+        """Return the members that answered, excluding this peer."""
         self._take(self._protocol.router)
         limiter = trio.CapacityLimiter(self._alpha)
         async with trio.open_nursery() as nursery:

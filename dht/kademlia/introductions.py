@@ -1,11 +1,13 @@
-"""Getting acquainted: two peers show each other their certificates before anything else is said.
+"""The exchange of certificates, called an introduction, that precedes requests between two peers.
 
-Rules this file keeps:
+A DHT node answers only members of its grid, so each side must first verify the other's certificate
+chain. `dht.kademlia.protocol` starts an introduction when either side does not know the other.
 
-- a stranger's address is asked with the smallest datagram there is before certificates are sent to
-  it;
-- chains go root-first, several certificates a datagram, so that each is verified as it comes;
-- tasks that want to meet the same peer at the same time do it once.
+- An unconfirmed address first gets a minimal probe. Otherwise a member could report a false address
+  and make this peer send large datagrams to a third party.
+- A chain is sent root first, a few certificates in each datagram, so that the receiver can verify
+  each certificate on arrival.
+- Concurrent tasks that need the same peer share one introduction.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class _Introduction:
 
 
 class Introductions:
-    """Who is known to be a member, and how to find out. `clock` gives unix time in seconds."""
+    """Holds the known members' chains and fetches missing ones. `clock` returns the Unix time."""
 
     rpc: Rpc
 
@@ -47,11 +49,11 @@ class Introductions:
 
     @property
     def going_on(self) -> int:
-        """Introductions under way."""
+        """The number of introductions in progress."""
         return len(self._going_on)
 
     def chain_of(self, key: bytes) -> Chain | None:
-        """The valid chain of a peer or of the issuer of a held record."""
+        """Return the valid chain of a peer or of a stored record's issuer, or None."""
         now_s = self._clock()
         chain = self.trust.chain(key, now_s)
         if chain is None and (chain := self._storage.chain_of(key)) is not None:
@@ -64,7 +66,7 @@ class Introductions:
     async def introduce(self, contact: Contact) -> None:
         """Exchange certificates with a contact.
 
-        Raises `Unanswered` unless both are members then.
+        Raises `Unanswered` unless each side accepts the other as a member.
         """
         while (going_on := self._going_on.get(contact.id)) is not None:
             await going_on.over.wait()
@@ -75,7 +77,7 @@ class Introductions:
         introduction = self._going_on[contact.id] = _Introduction()
         try:
             if not self.rpc.has_token(contact):
-                # small: nobody is sent certificates at a false address
+                # Confirm the address with a small datagram before sending certificates to it.
                 found = await self.rpc.probe(contact.address)
                 if found.id != contact.id:
                     raise Unanswered("another peer is at that address")
@@ -89,7 +91,9 @@ class Introductions:
             introduction.over.set()
 
     async def push(self, contact: Contact, chain: Sequence[Certificate]) -> None:
-        """Send a chain root first, so that each certificate can be verified as it comes."""
+        """Send `chain` to a contact. Raises `Unanswered` unless it accepts this peer as a
+        member.
+        """
         for start in range(0, len(chain), CERTIFICATES_MAX):
             hello = Hello(tuple(chain[start : start + CERTIFICATES_MAX]), contact.key)
             packet = await self.rpc.ask(contact, Kind.HELLO, encode(hello))
@@ -99,7 +103,10 @@ class Introductions:
             raise Unanswered("the peer does not take us for a member")
 
     def _learn(self, body: bytes) -> int:
-        """Take in a `Welcome`; return the length of the whole chain. Raises `Unanswered`."""
+        """Store the certificates in a `Welcome` and return the full length of their chain.
+
+        Raises `Unanswered` if the message or a certificate is invalid.
+        """
         try:
             welcome = decode(body, Welcome)
             self.trust.learn(welcome.certificates, self._clock())
@@ -109,7 +116,9 @@ class Introductions:
         return welcome.length
 
     async def pull(self, contact: Contact, key: bytes) -> None:
-        """Fetch the chain of `key` from a contact, unless it is known by now."""
+        """Fetch the chain of `key` from a contact, unless it is already known. Raises
+        `Unanswered`.
+        """
         offset = 0
         while self.trust.member(key, self._clock()) is None:
             packet = await self.rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))

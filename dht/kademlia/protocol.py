@@ -1,15 +1,17 @@
-"""The Kademlia protocol: the kademlia package's, with its RPC layer replaced and its faults mended.
+"""Makes and answers the DHT's requests, and updates the routing table from their outcomes.
 
-Rules this file keeps:
+`Protocol` extends the `kademlia` package's class, but sends signed datagrams through
+`dht.kademlia.rpc`. The `rpc_*` methods answer requests and never block. The `call_*` methods make
+requests and raise `Unanswered` on failure.
 
-- only members are heard, and only members' words are believed: a contact enters the table when it
-  answered or asked with a proven address, never because somebody named it;
-- a contact leaves after three misses in a row, or when it says goodbye;
-- being heard costs the same however many records are held: handing records over is another,
-  bounded, task's work;
-- records are verified before they are held and before they are believed.
-
-`rpc_*` answer a request (plain functions), `call_*` make one. A `call_*` raises `Unanswered`.
+- Only members of the grid get answers, and only their answers are used.
+- A contact enters the routing table when it has answered a request, or has sent one with a token
+  that proves its address. A report from another peer is not enough.
+- A contact is removed after three consecutive unanswered requests (misses), or when it announces
+  its shutdown.
+- The cost of adding a contact does not depend on the number of stored records, because
+  `dht.kademlia.upkeep` copies records to new contacts later, at a bounded rate.
+- A record is verified before it is stored or returned from a lookup.
 """
 
 from __future__ import annotations
@@ -54,32 +56,38 @@ from dht.kademlia.storage import Storage
 from dht.network import Address
 
 K = 20
-"""Contacts in a bucket and in an answer (the paper's k)."""
+"""The number of contacts in a bucket and in an answer (k in the Kademlia paper)."""
 MISSES_MAX = 3
-"""Misses in a row after which a contact is let go: one may be a blip, and where a tenth of all
-datagrams is lost, two in a row come every some ten thousand pings."""
+"""The number of consecutive misses after which a contact is removed. With 10 % packet loss, a live
+contact misses twice in a row about once in some ten thousand pings, so two would be too few.
+"""
 INTRODUCTIONS_MAX = 2
-"""How often one call introduces us to the other side, which may have forgotten us."""
+"""The most times that one call resends our certificates to a peer that has forgotten them."""
 SUSPECTS_MAX = 256
-"""Contacts waiting to be asked whether they still live."""
+"""The most contacts in the queue for a ping that checks whether they are still alive."""
 NAMED_MAX = 256
-"""Contacts that others named and that would fit the table, waiting to be asked."""
+"""The most contacts in the queue of those that other peers reported and that await a first ping."""
 GONE_MAX = 512
 GONE_S = 10.0
-"""Whoever was silent or said goodbye isn't sought again for so long because somebody names it."""
+"""After a contact has failed or left, other peers' reports of it are ignored for this long."""
 CLAIMS_MAX = 64
-"""Addresses that peers advertise, waiting to be proven."""
+"""The most addresses in the queue of those that peers have advertised and that await a test."""
 PAGE_OVERHEAD_BYTES = 16
 VALUE_CONTACTS_MAX = 8
-"""Contacts in the first page of an answer with records."""
+"""The most contacts on the first page of an answer to a request for records."""
 INFO_BYTES_MAX = 1_024
-"""What a peer says about itself in one datagram."""
+"""The size limit of a peer's description of itself, which must fit into one datagram."""
 
 T = TypeVar("T")
 
 
 class Protocol(KademliaProtocol):  # type: ignore[misc]
-    """What this peer says and does. `attach` gives it the socket. `clock`: unix time."""
+    """The request handlers and calls of one node. Call `attach` before using it.
+
+    `source` is this peer's own contact, and `clock` returns the Unix time. The queues `suspects`,
+    `claims` and `named` hold contacts that `dht.kademlia.upkeep` must ping, and `attention` wakes
+    it.
+    """
 
     def __init__(
         self,
@@ -94,7 +102,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         advertise: Address | None = None,
         k: int = K,
     ) -> None:
-        # not the package's __init__: it makes a table that reads the system's clock
+        # The base class's __init__ is skipped, because its routing table uses the system clock.
         self.rpc: Rpc
         self.introductions = Introductions(membership, storage, clock)
         self.router = Table(k, source, trio.current_time)
@@ -110,28 +118,30 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
         self.named: OrderedDict[bytes, Contact] = OrderedDict()
         self._gone_s: OrderedDict[bytes, float] = OrderedDict()
-        self.left: set[bytes] = set()  # those of them that said goodbye
+        # The ids in `_gone_s` whose peers announced their shutdown.
+        self.left: set[bytes] = set()
         self.attention = trio.Event()
-        self.lost_s = float("-inf")  # when a contact was last found dead
+        # The time at which a contact was last removed for not answering.
+        self.lost_s = float("-inf")
         self.on_kept: Callable[[bytes], None] = lambda key: None
 
     def __getattr__(self, name: str) -> NoReturn:
-        """The package turns any unknown name into a remote call; here a typing error is one."""
+        """Raise AttributeError. The base class would turn a mistyped name into a remote call."""
         raise AttributeError(name)
 
     def attach(self, rpc: Rpc) -> None:
-        """Speak through this socket from now on."""
+        """Use `rpc` for all requests."""
         self.rpc = self.introductions.rpc = rpc
         rpc.is_known = self.introductions.trust.__contains__
 
-    # whom we know
+    # ---- maintaining the routing table ----
 
     def chain_of(self, key: bytes) -> Chain | None:
-        """The valid chain of a peer or of the issuer of a held record."""
+        """Return the valid chain of a peer or of a stored record's issuer, or None."""
         return self.introductions.chain_of(key)
 
     def heard(self, contact: Contact) -> None:
-        """A member answered from this address, or asked from it with a token that proves it."""
+        """Record that a member has just proven to be alive at the address of `contact`."""
         if contact.id == self.source_node.id:
             return
         state = self.rpc.states.of(contact.id)
@@ -146,7 +156,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.suspect(head)
 
     def missed(self, contact: Contact, asked_s: float) -> None:
-        """A request made at `asked_s` stayed unanswered; those under way together are one miss."""
+        """Record that a request sent at `asked_s` got no answer. Concurrent misses count as one."""
         held = self.router.get(contact)
         if held is None:
             self._remember_gone(contact)
@@ -163,19 +173,19 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.suspect(held)
 
     def suspect(self, contact: Contact) -> None:
-        """Have the contact asked soon whether it still lives."""
+        """Schedule a ping that checks whether the contact is still alive."""
         if contact.id not in self.suspects and len(self.suspects) < SUSPECTS_MAX:
             self.suspects[contact.id] = contact
             self.attention.set()
 
     def suspect_if_known(self, contact: Contact) -> None:
-        """Have a contact of the table checked that kept a lookup waiting."""
+        """Schedule a ping for `contact` if it is in the routing table with the same address."""
         held = self.router.get(contact)
         if held is not None and held.address == contact.address:
             self.suspect(held)
 
     def let_go(self, contact: Contact) -> None:
-        """Take a contact out of the table, and ask its replacement whether it lives."""
+        """Remove a contact from the routing table, and schedule a ping for its replacement."""
         self.suspects.pop(contact.id, None)
         self._remember_gone(contact)
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
@@ -194,7 +204,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.left.discard(self._gone_s.popitem(last=False)[0])
 
     def _meet(self, contact: Contact) -> None:
-        """Have a contact that somebody named asked some time soon, if the table has room for it."""
+        """Schedule a ping for a contact that another peer reported, if the table has room for
+        it.
+        """
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
         gone_s = self._gone_s.get(contact.id, float("-inf"))
         if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
@@ -203,19 +215,24 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.named.setdefault(contact.id, contact)
 
     def is_missing(self, contact: Contact) -> bool:
-        """Whether the contact's last answer is overdue."""
+        """Return whether the contact has missed a request since it was last heard from."""
         state = self.rpc.states.peek(contact.id)
         return state is not None and state.misses > 0
 
     def slow_after_s(self, contact: Contact, least_s: float) -> float:
-        """How long a call to this contact may take before others should be asked beside it."""
+        """Return the seconds after which a lookup should treat a call to `contact` as slow."""
+        # A new contact needs extra round trips for the address token and the certificates.
         trips = 1 if self.rpc.has_token(contact) and self.chain_of(contact.key) else 3
         return max(least_s, 2.5 * self.rpc.states.rtt_s(contact.id) * trips)
 
-    # answers
+    # ---- answering requests ----
 
     def handle(self, sender: Contact, kind: Kind, packet: Packet) -> tuple[Kind, bytes] | None:
-        """Answer a request whose sender's key and address are proven; check its membership here."""
+        """Return the kind and body of the answer to a request, or None if it needs no answer.
+
+        The caller has verified the sender's signature and address. This method checks its
+        membership.
+        """
         if kind is Kind.HELLO:
             return self.rpc_hello(sender, decode(packet.body, Hello))
         if self.introductions.trust.member(sender.key, self.clock()) is None:
@@ -243,10 +260,12 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
                 return encode(self.rpc_store(sender, decode(body, Store)))
             case Kind.INFO:
                 return self.rpc_info(sender)
-        raise CodecError("not a request")
+        raise CodecError(f"not a request: {kind!r}")
 
     def rpc_hello(self, sender: Contact, hello: Hello) -> tuple[Kind, bytes]:
-        """Take in the sender's certificates; show a member the chain it wants."""
+        """Store the sender's certificates and, if it is a member, return the chain that it
+        wants.
+        """
         try:
             self.introductions.trust.learn(hello.certificates, self.clock())
         except MembershipError:
@@ -271,7 +290,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return Found(self._infos(find.target, sender, self.router.ksize))
 
     def rpc_find_value(self, sender: Contact, value: Value) -> Values:
-        """Return page 0 (contacts, and records if they fit) or page n, from record n - 1 on."""
+        """Return one page of the records under a key (see `dht.core.messages.Value`)."""
         place = antipode(value.key) if value.at_antipode else value.key
         contacts = self._infos(place, sender, VALUE_CONTACTS_MAX) if value.page == 0 else ()
         records = self.storage.records(value.key, value.kind)
@@ -299,7 +318,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             return Stored(REFUSED)
 
     def keep(self, record: Record, chain: Chain) -> bool:
-        """Hold a verified record; see `Storage.put`."""
+        """Store a verified record. The result and the exceptions are those of `Storage.put`."""
         is_kept = self.storage.put(record, chain)
         self.on_kept(record.key)
         return is_kept
@@ -308,7 +327,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return (self.info_for(sender.id) or self.info())[:INFO_BYTES_MAX]
 
     def _infos(self, target: bytes, asker: Contact, count: int) -> tuple[ContactInfo, ...]:
-        """Return the nearest contacts that fit, without those that only this machine can reach."""
+        """Return up to `count` contacts nearest to `target`, as many as fit into a datagram.
+
+        Loopback addresses are left out unless `asker` is on this machine too.
+        """
         nearest = self.router.find_neighbors(Target(target), count, exclude=asker)
         infos = [
             (c.key, c.ip, c.port)
@@ -319,10 +341,12 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             infos.pop()
         return tuple(infos)
 
-    # requests
+    # ---- making requests ----
 
     async def call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
-        """Ask a contact, getting acquainted first where needed. Raises `Unanswered`."""
+        """Send a request and return the answer's body, exchanging certificates first if
+        necessary.
+        """
         asked_s = trio.current_time()
         try:
             answer = await self._call(contact, kind, body)
@@ -367,14 +391,14 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         page: int = 0,
         at_antipode: bool = False,
     ) -> tuple[list[Contact], tuple[Record, ...], int]:
-        """Contacts, records (not verified yet), and the next page's number or 0."""
+        """Return contacts, unverified records, and the number of the next page (0 if none)."""
         values = await self._ask_for(
             node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page, at_antipode), Values
         )
         return self._contacts(values.contacts), values.records, values.next
 
     async def call_store(self, node_to_ask: Contact, record: Record) -> bool:
-        """Whether the contact holds the record now (or a newer one of the same issuer and kind)."""
+        """Ask a contact to store `record`. Return whether it has that record or a newer version."""
         stored = await self._ask_for(node_to_ask, Kind.STORE, Store(record), Stored)
         if stored.status == NEED_CHAIN:
             chain = self.chain_of(record.issuer)
@@ -388,8 +412,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return await self.call(node_to_ask, Kind.INFO, b"")
 
     async def believe(self, source: Contact, record: Record) -> bool:
-        """Return whether a record is valid and its issuer a member, fetching its chain if
-        needed."""
+        """Return whether `record` is valid and was issued by a member.
+
+        If the issuer's chain is unknown, it is fetched from `source`.
+        """
         try:
             verify_record(self.membership.grid, record, self.clock())
             self.storage.check_value(record)
@@ -401,7 +427,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return True
 
     def _contacts(self, infos: Sequence[ContactInfo]) -> list[Contact]:
-        """Return contacts somebody named, by the addresses that are proven here, if any."""
+        """Convert another peer's report into contacts, preferring addresses from our own table."""
         contacts = []
         for named in (Contact(key, (host, port)) for key, host, port in infos):
             held = self.router.get(named)

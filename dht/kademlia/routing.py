@@ -1,11 +1,12 @@
-"""The routing table: the kademlia package's, mended.
+"""The Kademlia routing table, which holds this peer's contacts in buckets by ranges of ids.
 
-Rules this file keeps:
+The classes extend those of the `kademlia` package, with these guarantees:
 
-- the n nearest means the n nearest of all contacts, whatever bucket they are in;
-- a bucket is in the order in which its contacts were last heard; a full bucket's head is only
-  replaced after it missed two replies, never because somebody new came;
-- the clock is the caller's.
+- `find_neighbors` compares all contacts, so it returns the true nearest ones from any bucket.
+- A bucket is ordered by when each contact was last heard from, oldest first. A new contact never
+  evicts an old one from a full bucket. The old contact is removed only after it has stopped
+  answering (see `dht.kademlia.protocol.MISSES_MAX`).
+- The caller supplies the clock, so tests can use virtual time.
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ Clock = Callable[[], float]
 
 ID_BITS = 160
 LONELY_S = 3_600.0
-"""A bucket nobody was heard in for so long is refreshed (kademlia paper, section 2.3)."""
+"""A bucket without activity for this long is refreshed by a lookup (Kademlia paper, section
+2.3).
+"""
 DEPTH_STEP = 5
-"""How deep buckets split beyond the own id's side (b in section 4.2): shorter lookups."""
+"""A full bucket that does not contain this peer's id is still split until its depth is a multiple
+of this number. That shortens lookups (parameter b in section 4.2 of the Kademlia paper).
+"""
 
 
 class Bucket(KBucket):  # type: ignore[misc]
@@ -49,7 +54,7 @@ class Bucket(KBucket):  # type: ignore[misc]
 
 
 class Table(RoutingTable):  # type: ignore[misc]
-    """Contacts by their distance from `node`, this peer itself."""
+    """The routing table of the peer `node`."""
 
     buckets: list[Bucket]
 
@@ -68,7 +73,7 @@ class Table(RoutingTable):  # type: ignore[misc]
             yield from bucket.nodes.values()
 
     def get_bucket_for(self, node: KademliaNode) -> int:
-        """The index of the bucket whose range holds `node`."""
+        """Return the index of the bucket whose range contains `node`."""
         low, high = 0, len(self.buckets) - 1
         while low < high:
             middle = (low + high) // 2
@@ -79,15 +84,15 @@ class Table(RoutingTable):  # type: ignore[misc]
         return low
 
     def get(self, node: KademliaNode) -> Contact | None:
-        """The contact with `node`'s id, if it is in a bucket."""
+        """Return the contact that has `node`'s id, or None if it is not in the table."""
         contact: Contact | None = self.buckets[self.get_bucket_for(node)].nodes.get(node.id)
         return contact
 
     def add_contact(self, node: Contact) -> Contact | None:
-        """Put a contact that was just heard at its bucket's tail, with the address it has now.
+        """Add or update a contact that was just heard from, and move it to the end of its bucket.
 
-        Returns None when it is in the table, else the head of its full bucket, to be asked whether
-        it still lives; the contact waits among the replacements.
+        Return None on success. If the bucket is full, put the contact on the bucket's list of
+        replacements and return the bucket's oldest contact, which the caller should ping.
         """
         while True:
             index = self.get_bucket_for(node)
@@ -103,11 +108,11 @@ class Table(RoutingTable):  # type: ignore[misc]
     def find_neighbors(
         self, node: KademliaNode, k: int | None = None, exclude: KademliaNode | None = None
     ) -> list[Contact]:
-        """Return the `k` contacts nearest to `node`. `exclude` is the asker."""
+        """Return the `k` contacts nearest to `node`, leaving out the contact `exclude`."""
         candidates = (c for c in self if exclude is None or c.id != exclude.id)
         return heapq.nsmallest(k or self.ksize, candidates, key=node.distance_to)
 
     def lonely_buckets(self) -> list[Bucket]:
-        """The buckets nobody was heard in for an hour."""
+        """Return the buckets that have had no activity for `LONELY_S`."""
         before_s = self._now() - LONELY_S
         return [bucket for bucket in self.buckets if bucket.last_updated < before_s]

@@ -1,18 +1,20 @@
-"""Requests and answers over signed datagrams, on trio.
+"""Requests and answers over signed UDP datagrams, with retransmission.
 
-Rules this file keeps:
+`Rpc` serves a DHT node's socket. It matches answers to this peer's requests, and passes other
+peers' requests to the handler in `dht.kademlia.protocol`.
 
-- whatever arrives, the receive loop goes on: what can't be parsed, isn't for us, or isn't signed
-  right is dropped and counted;
-- no signature of a request is checked beyond its sender's share (`dht.kademlia.throttle`);
-- an answer is only given to who proved its address, or is no longer than the question;
-- one request is one message id, sent up to three times; cancelling it leaves nothing behind;
-- the waits follow what the peer needs and how busy everything is, by late answers too: overload
-  never makes more load;
-- requests under way are bounded; the handler is a plain function, so a datagram never starts a
-  task;
-- a datagram seen before is answered again, as its answer may have been lost, but proves nothing
-  new.
+- No input can stop the receive loop. A datagram that is malformed, addressed to another peer or
+  wrongly signed is counted and dropped.
+- Rate limits apply before a request's signature is verified (see `dht.kademlia.throttle`).
+- Source addresses can be forged. A sender that has not proven its address with a token (see
+  `dht.core.tokens`) therefore gets an answer that is no longer than its request.
+- A request is sent up to three times with the same message id. A cancelled request leaves no state.
+- Timeouts follow the measured round-trip times, including those of late answers, so overload does
+  not cause ever more retransmissions.
+- The number of outgoing requests is bounded. The handler is synchronous, so an incoming datagram
+  never starts a task.
+- A repeated request is answered again, because the first answer may have been lost. It could be a
+  replay, so it does not count as proof that its sender is alive.
 """
 
 from __future__ import annotations
@@ -47,30 +49,39 @@ from dht.network import Address, DatagramSocket
 from dht.supervision import log_fault
 
 WAITS_S = (0.15, 0.2, 0.35)
-"""How long to wait after each sending: 0.7 s until a peer counts as silent."""
+"""The minimum timeout after each transmission. A request fails after 0.7 s at the earliest."""
 RTTS_PER_WAIT = 2.0
-"""The first wait is at least so many smoothed round trips; the others grow with it."""
+"""The first timeout is at least this many round-trip times. The others are scaled equally."""
 RTT_S_MAX = 2.0
-"""Longer round trips are not believed: a liar must not make us wait for ever."""
+"""Round-trip samples are capped, so that a peer that delays its answers cannot inflate timeouts
+without limit.
+"""
 LATE_S = 0.1
-"""A wait that ends so much later than it should was ours to miss (a busy or stopped process): the
-answer may be in the socket already, so it is waited for once more."""
+"""If a timeout fires this much too late, this process was busy or suspended. The answer may already
+be in the socket's buffer, so the wait is repeated once.
+"""
 RETRIES_MAX = 2
-"""Address tokens accepted in one request; more is a peer that plays with us."""
+"""The most times that one request is repeated with a new address token. A correct peer never
+demands more.
+"""
 REQUESTS_MAX = 512
-"""Requests under way; further callers wait."""
+"""The most outgoing requests in flight. Further callers wait."""
 GIVEN_UP_MAX = 256
-"""Unanswered requests remembered: a late answer still tells how long to wait next time."""
+"""The most failed requests that are remembered, so that a late answer still gives a round-trip
+sample.
+"""
 SEEN_MAX = 8_192
-"""Message ids remembered against replays; tokens die after two minutes anyway."""
+"""The most message ids that are remembered to detect replays. Requests that are older than two
+minutes are rejected anyway, because their tokens have expired.
+"""
 
 
 class Unanswered(Exception):
-    """The peer didn't answer, or not as a member of this grid does."""
+    """The peer did not answer, or its answer was not a valid answer from a member of this grid."""
 
 
 class Dropped(Exception):
-    """Nothing to be done with this datagram but to count it under `why`."""
+    """The datagram is discarded, and the counter named `why` is incremented."""
 
     def __init__(self, why: str) -> None:
         super().__init__(why)
@@ -82,16 +93,18 @@ class _Pending:
     key: bytes | None
     answered: trio.Event = field(default_factory=trio.Event)
     answer: tuple[Contact, Packet] | None = None
-    sent_s: float = 0.0  # the first time, since the last answer
-    sendings: int = 0  # since the last answer
+    sent_s: float = 0.0  # The time of the first transmission since the last answer.
+    sendings: int = 0  # The number of transmissions since the last answer.
 
 
 Handler = Callable[[Contact, Kind, Packet], tuple[Kind, bytes] | None]
-"""Called with a request whose sender proved its key and address; returns the answer or None."""
+"""A function that gets a request with a verified signature and address, and returns the answer's
+kind and body, or None.
+"""
 
 
 class Rpc:
-    """One peer's datagram socket. `now` is `trio.current_time` unless a test says otherwise."""
+    """Sends and receives the requests of one peer over `socket`."""
 
     def __init__(
         self, membership: Membership, socket: DatagramSocket, rng: random.Random, handler: Handler
@@ -107,14 +120,14 @@ class Rpc:
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
         self.is_known: Callable[[bytes], bool] = lambda key: False
-        """Whether this is a member's key, as far as can be told at no cost."""
+        """A cheap test of whether a key belongs to a member. It only selects the rate limit."""
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()
         self.versions_seen: Counter[int] = Counter()
 
     @property
     def pending(self) -> int:
-        """Requests under way."""
+        """The number of outgoing requests in flight."""
         return len(self._pending)
 
     async def serve(self) -> None:
@@ -127,7 +140,7 @@ class Rpc:
             except Dropped as dropped:
                 self.counters[dropped.why] += 1
                 continue
-            # a fault of ours must not cost the peer its place in the grid
+            # A bug in handling one datagram must not disconnect this peer from the grid.
             except Exception as error:
                 self.counters["failed"] += 1
                 log_fault(f"a datagram from {address[0]}", error)
@@ -140,7 +153,7 @@ class Rpc:
         await self._socket.send_to(datagram, address)
 
     def _receive(self, data: bytes, address: Address) -> bytes | None:
-        """Handle one datagram; returns the datagram to answer with."""
+        """Handle one datagram and return the datagram to send back, if any. Raises `Dropped`."""
         try:
             envelope = parse_datagram(data)
             kind = Kind(envelope.packet.kind)
@@ -200,7 +213,7 @@ class Rpc:
             raise Dropped("malformed") from None
 
     def is_repeated(self, sender: Contact, packet: Packet) -> bool:
-        """Whether this request of a member was handled before. Remembers it."""
+        """Record a member's request, and return whether it has been seen before."""
         name = (sender.key, packet.id)
         if name in self._seen:
             self.counters["repeated"] += 1
@@ -222,7 +235,8 @@ class Rpc:
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
-            # or whoever saw the request could have signatures checked for ever
+            # Forget the failed request. Otherwise an eavesdropper that knows its id could make this
+            # peer verify forged answers indefinitely.
             self._given_up.pop(id_, None)
             raise Dropped("bad_signature") from None
         pending.answer = (sender, envelope.packet)
@@ -246,14 +260,14 @@ class Rpc:
         return seal(self._membership.grid, self._membership.identity, packet)
 
     def has_token(self, contact: Contact) -> bool:
-        """Whether this peer holds a token for the contact's address (it may have expired)."""
+        """Return whether this peer has a token, possibly expired, from the contact's address."""
         state = self.states.peek(contact.id)
         return state is not None and state.token_address == contact.address
 
     async def probe(self, address: Address) -> Contact:
-        """Who is at this address. Raises `Unanswered`. That it is a member isn't known yet.
+        """Return the peer at `address`, without checking its membership. Raises `Unanswered`.
 
-        The contact has the address the answer came from: a numeric one, even if `address` has a
+        The contact has the IP address from which the answer came, even if `address` has a host
         name.
         """
         contact, packet = await self._exchange(None, address, Kind.PROBE, b"")
@@ -261,12 +275,12 @@ class Rpc:
         return contact
 
     async def ask(self, contact: Contact, kind: Kind, body: bytes) -> Packet:
-        """One request; the answer's kind is `ANSWER` or `WHO`. Raises `Unanswered`."""
+        """Send a request and return the answer, of kind `ANSWER` or `WHO`. Raises `Unanswered`."""
         _, packet = await self._exchange(contact, contact.address, kind, body)
         return packet
 
     async def tell(self, contact: Contact, kind: Kind, body: bytes = b"") -> None:
-        """Send without waiting for anything."""
+        """Send a datagram once, without waiting for an answer."""
         await self._send(
             self._seal(kind, self._rng.randbytes(ID_LENGTH), contact, body, contact.address),
             contact.address,
@@ -330,7 +344,7 @@ class Rpc:
         self.states.sample(contact.id, rtt_s, is_exact=pending.sendings == 1)
 
     def waits_s(self, contact: Contact | None) -> tuple[float, ...]:
-        """How long to wait after each sending."""
+        """Return the timeout after each transmission of a request to `contact`."""
         rtt_s = self.states.usual_rtt_s if contact is None else self.states.rtt_s(contact.id)
         factor = max(1.0, RTTS_PER_WAIT * rtt_s / WAITS_S[0])
         return tuple(factor * wait_s for wait_s in WAITS_S)

@@ -1,11 +1,9 @@
-"""The contacts on disk, so that a peer finds its grid again after a restart, whoever left
-meanwhile.
+"""Saves the DHT's contacts to a file, so that a restarted peer can find its grid again.
 
-Rules this file keeps:
-
-- written to a temporary name and renamed: a reader sees the old file or the new one;
-- what is read is input like any other: a damaged file is an empty one;
-- contacts that were saved before are kept while there is room: the others may all be down just now.
+- The file is written under a temporary name and then renamed, so a reader sees either the old or
+  the new content.
+- A damaged file is treated as empty.
+- Previously saved contacts are kept while there is room, because they may be down only temporarily.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ from dht.kademlia.contact import Contact
 log = logging.getLogger(__name__)
 
 SAVED_MAX = 64
-"""Contacts saved: one that still lives at its old address is enough."""
+"""The most contacts in the file. A restart needs only one that is still at its saved address."""
 FILE_BYTES_MAX = 64 << 10
 
 _Saved = Annotated[tuple[ContactInfo, ...], msgspec.Meta(max_length=SAVED_MAX)]
@@ -38,14 +36,14 @@ def decode_contacts(data: bytes) -> tuple[ContactInfo, ...]:
 
 
 class SavedContacts:
-    """The file at `path`; None keeps nothing."""
+    """The file of contacts at `path`. If `path` is None, nothing is saved."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
         self._written: tuple[ContactInfo, ...] = ()
 
     def load(self) -> list[Contact]:
-        """What was saved; empty when there is no file or it is damaged."""
+        """Return the saved contacts, or an empty list if the file is missing or damaged."""
         if self._path is None:
             return []
         try:
@@ -59,7 +57,9 @@ class SavedContacts:
         return [Contact(key, (host, port)) for key, host, port in self._written]
 
     def save(self, contacts: Iterable[Contact]) -> None:
-        """Write the contacts, then earlier ones while there is room. A full disk is only logged."""
+        """Save `contacts`, followed by older ones if there is room. A write error is only
+        logged.
+        """
         infos = {contact.key: (contact.key, contact.ip, contact.port) for contact in contacts}
         for info in self._written:
             infos.setdefault(info[0], info)

@@ -1,13 +1,14 @@
-"""The records this peer holds for the grid: the kademlia package's storage interface, bounded and
-validated.
+"""The in-memory store for the DHT records that this peer holds on behalf of the grid.
 
-Rules this file keeps:
+The member that signed a record is its issuer. Callers verify a record's signature before they store
+it, and the record is dropped after its signed expiry time.
 
-- nothing is held that wasn't verified, and nothing beyond its signed expiry;
-- keys, records a key, bytes, and one issuer's share are bounded, each by a named constant;
-- when full, what is farthest from this peer's own id goes first: others are responsible for it;
-- the chain of a held record's issuer is held with it, so that a reader can verify the record after
-  the issuer left.
+- The constants below bound the number of keys, the records under one key, the total size, and the
+  share of each issuer.
+- When the store is full, it evicts the keys farthest from this peer's id, because other peers are
+  responsible for those.
+- The issuer's certificate chain is stored with its records, so that a reader can verify them while
+  the issuer is offline.
 """
 
 from __future__ import annotations
@@ -22,16 +23,18 @@ from dht.core.membership import Chain
 from dht.core.records import Record, RecordError, Validator, antipode, supersedes
 
 KEYS_MAX = 4_096
-"""Keys held: some hundred jobs and invites of a thousand peers."""
+"""The most keys in the store. It suffices for a few hundred jobs and the invites of a thousand
+peers.
+"""
 RECORDS_PER_KEY_MAX = 64
-"""Issuers and kinds under one key: replica sets and uses of an invite have fewer."""
+"""The most records under one key, over all issuers and kinds. Normal use needs fewer."""
 BYTES_MAX = 8 << 20
-"""All records together."""
+"""The limit on the total size of all records."""
 ISSUER_RECORDS_MAX = 512
-"""One issuer's share of the records."""
+"""The most records from one issuer."""
 ISSUER_BYTES_MAX = BYTES_MAX // 16
 ISSUER_KINDS_PER_KEY_MAX = 8
-"""One issuer's kinds under one key, so that no issuer crowds the others out of it."""
+"""The most records from one issuer under one key, so that it cannot crowd out other issuers."""
 
 
 @dataclass
@@ -42,7 +45,7 @@ class _Share:
 
 
 class Storage(IStorage):  # type: ignore[misc]
-    """Records by key and (issuer, kind). `clock` gives unix time in seconds."""
+    """The records, indexed by key and then by issuer and kind. `clock` returns the Unix time."""
 
     def __init__(self, own_id: bytes, clock: Callable[[], float]) -> None:
         self._own = int.from_bytes(own_id, "big")
@@ -53,11 +56,11 @@ class Storage(IStorage):  # type: ignore[misc]
         self.bytes_held = 0
 
     def validate(self, kind: str, validator: Validator) -> None:
-        """From now on records of `kind` must satisfy `validator`."""
+        """Require that records of `kind` pass `validator` before they are stored."""
         self._validators[kind] = validator
 
     def check_value(self, record: Record) -> None:
-        """Raises `RecordError` when the record's kind doesn't allow its value."""
+        """Raise `RecordError` if the validator for the record's kind rejects it."""
         validator = self._validators.get(record.kind)
         if validator is not None:
             validator(record)
@@ -69,14 +72,15 @@ class Storage(IStorage):  # type: ignore[misc]
         return list(self._keys)
 
     def chain_of(self, issuer: bytes) -> Chain | None:
-        """The chain of an issuer whose records are held here."""
+        """Return the chain of `issuer`, or None if none of its records is stored here."""
         share = self._shares.get(issuer)
         return None if share is None else share.chain
 
     def put(self, record: Record, chain: Chain) -> bool:
-        """Hold a verified record of a verified issuer. False when a newer one is held already.
+        """Store a verified record and its issuer's `chain`. Return False if a newer one is stored.
 
-        Raises `RecordError` when it is invalid for its kind, over a quota, or there is no room.
+        Raises `RecordError` if the value is invalid for its kind, a quota is exceeded, or the store
+        is full.
         """
         self.check_value(record)
         slots = self._keys.get(record.key, {})
@@ -84,7 +88,8 @@ class Storage(IStorage):  # type: ignore[misc]
         if old is not None and not supersedes(record, old):
             return old == record
         self._check_room(record, slots, old)
-        old = self._keys.get(record.key, {}).get(record.slot)  # making room may have dropped it
+        # Look the old record up again, because making room may have evicted it.
+        old = self._keys.get(record.key, {}).get(record.slot)
         if old is not None:
             self._drop(old)
         self._keys.setdefault(record.key, {})[record.slot] = record
@@ -141,24 +146,24 @@ class Storage(IStorage):  # type: ignore[misc]
             del self._shares[record.issuer]
 
     def remove(self, record: Record) -> None:
-        """Let go of a record if it is still the one held."""
+        """Remove `record`, unless another version has replaced it."""
         if self._keys.get(record.key, {}).get(record.slot) == record:
             self._drop(record)
 
     def cull(self, key: bytes | None = None) -> None:
-        """Drop what has expired, under one key or everywhere."""
+        """Drop the expired records under `key`, or under all keys if `key` is None."""
         now_s = self._clock()
         for k in self.held_keys() if key is None else [key]:
             for record in [r for r in self._keys.get(k, {}).values() if r.expires_s <= now_s]:
                 self._drop(record)
 
     def records(self, key: bytes, kind: str = "") -> list[Record]:
-        """The live records under `key`, in a fixed order; of all kinds if `kind` is empty."""
+        """Return the unexpired records under `key`, sorted. An empty `kind` selects all kinds."""
         self.cull(key)
         slots = self._keys.get(key, {})
         return [slots[slot] for slot in sorted(slots) if not kind or slots[slot].kind == kind]
 
-    # the kademlia package's interface
+    # ---- the interface that the kademlia package requires ----
 
     def __setitem__(self, key: bytes, value: tuple[Record, Chain]) -> None:
         record, chain = value
@@ -176,7 +181,7 @@ class Storage(IStorage):  # type: ignore[misc]
         return self.records(key) or default
 
     def iter_older_than(self, seconds_old: float) -> Iterator[tuple[bytes, list[Record]]]:
-        """Return nothing: records end by their signed expiry, holders don't refresh them."""
+        """Return no records, because only a record's issuer can renew it."""
         return iter(())
 
     def __iter__(self) -> Iterator[tuple[bytes, list[Record]]]:

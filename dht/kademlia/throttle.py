@@ -1,13 +1,16 @@
-"""Which requests get their signature checked. That and a signed answer are most of a datagram's
-cost.
+"""Rate limits for incoming DHT requests, which `dht.kademlia.rpc` applies before it verifies them.
 
-Rules this file keeps:
+Verifying a signature and signing the answer are most of a request's cost, so the limits must apply
+first. At that point, the sender's key is only a claim. The only cheap evidence is an address token,
+which shows that the sender receives datagrams at its source address (see `dht.core.tokens`).
 
-- nothing is verified yet, so a sender is what it can show for the price of a hash: an address
-  token;
-- members and strangers draw on different buckets: no flood of strangers takes a member's share,
-  even if it comes from the member's own machine;
-- whoever only names a member's key gets a small share for that key, and then that of a stranger.
+- Members and strangers (senders with unknown keys) have separate token buckets. A flood from
+  strangers therefore cannot use up a member's allowance, even if it comes from the member's
+  machine.
+- A request that has a member's key, but lacks a token or comes from a new address, gets a small
+  allowance for that key. Beyond that allowance, it counts as a stranger's request.
+
+Each limit below is a pair of requests per second and burst size.
 """
 
 from __future__ import annotations
@@ -16,19 +19,31 @@ from dht.core.rates import Buckets, source_of
 from dht.network import Address
 
 MEMBER = (1_000.0, 4_000)
-"""Requests a second, and at once, of a member at its address: a lookup asks it one to 65 times."""
+"""The limit for a member at its known address. One lookup sends it between 1 and 65 requests."""
 NEWCOMER = (10.0, 50)
-"""In the name of one member from any other address: two get it into the table."""
+"""The limit for unconfirmed requests with one member's key. Two suffice to confirm a new
+address.
+"""
 SOCKET = (20.0, 100)
-"""Of strangers, from one port: an introduction takes two to eight."""
+"""The limit for strangers at one host and port. An exchange of certificates takes 2 to 8
+requests.
+"""
 SOURCE = (200.0, 1_000)
-"""From one machine, or a lab behind one address that starts all at once."""
+"""The limit for strangers at one host, which may be a whole lab that starts up behind one
+address.
+"""
 STRANGERS = (500.0, 2_000)
-"""From all who have proven their address, and as many from all who haven't: 7 % of a core each."""
+"""The limit for all strangers with a token, and separately for all without. Each group can use
+about 7 % of a core.
+"""
 
 
 class Throttle:
-    """The buckets of one socket. `now_s` is monotonic."""
+    """The rate limits of one socket. Each method counts a request and returns whether it is
+    allowed.
+
+    `now_s` is monotonic time.
+    """
 
     def __init__(self) -> None:
         self._members = Buckets(*MEMBER)
@@ -38,8 +53,8 @@ class Throttle:
         self._strangers = Buckets(*STRANGERS)
 
     def allows_member(self, key: bytes, has_token: bool, now_s: float) -> bool:
-        """Count a request from where this member was last heard. Without a token it may be
-        spoofed.
+        """Count a request from a member's known address. Without a token, the address may be
+        forged.
         """
         return (
             self._members.allows(key, now_s)
@@ -48,12 +63,15 @@ class Throttle:
         )
 
     def allows_newcomer(self, key: bytes, has_token: bool, now_s: float) -> bool:
-        """Count a request with a member's key from another address."""
+        """Count a request that has a member's key but does not come from the member's known
+        address.
+        """
         return self._newcomers.allows((key, has_token), now_s)
 
     def allows_stranger(self, address: Address, has_token: bool, now_s: float) -> bool:
-        """Count any other request. One that is refused takes no token, so one port can't empty the
-        rest.
+        """Count a request against the limits for its port, its host and all strangers.
+
+        A refused request is not charged to any bucket, so one port cannot drain the shared buckets.
         """
         source = source_of(address[0]), has_token
         shares = ((self._sockets, address), (self._sources, source), (self._strangers, has_token))

@@ -1,7 +1,7 @@
-"""How lively a node is: the intervals and rates of its background work, each with its reason.
+"""The intervals and rates of a DHT node's background work (see `dht.kademlia.upkeep`).
 
-The defaults suit grids of a few to some hundred peers. A simulation of thousands in one process
-lowers the rates.
+The defaults suit grids of up to a few hundred peers. Simulations that run thousands of peers in one
+process lower the rates.
 """
 
 from __future__ import annotations
@@ -11,29 +11,39 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Tuning:
-    """Seconds, and numbers a second."""
+    """The settings of one node. Intervals are in seconds, and rates are per second."""
 
     alive_for_s: float = 3.0
-    """A contact heard more recently isn't pinged. A dead peer is gone in 5 to 9 s."""
+    """A contact that was heard from within this time is not pinged. A dead peer is removed after 5
+    to 9 s.
+    """
     pings_per_s: float = 7.0
-    """Pings in grids of up to 20 peers: each of them every 3 s. 7 a second cost 0.5 % of a core."""
+    """The ping rate with up to 20 contacts. It reaches each every 3 s and costs 0.5 % of a core."""
     pings_per_s_large: float = 2.0
-    """Pings in larger grids, whatever their size: the longest unheard come first."""
+    """The ping rate with more than 20 contacts. The contacts that were silent longest go first."""
     second_miss_after_s: float = 0.8
-    """Before a silent contact is asked once more: longer than a Wi-Fi hiccup."""
+    """The pause after a contact's first missed request, which outlasts a brief Wi-Fi outage."""
     discover_s_max: float = 30.0
-    """Longest interval between lookups of the own id, which find neighbours; doubles from 1 s."""
+    """The longest interval between searches for new neighbours. The interval doubles from 1 s."""
     refresh_s: float = 300.0
-    """Interval at which buckets nobody was heard in are refreshed."""
+    """The interval at which inactive buckets of the routing table are refreshed."""
     bootstrap_s_max: float = 15.0
-    """Longest pause between rounds over all known addresses while alone; doubles from 0.5 s."""
+    """The longest pause between tries of all known addresses while the node has no contact. The
+    pause doubles from 0.5 s.
+    """
     rebootstrap_s: float = 30.0
-    """Interval at which silent addresses are tried again: how a split grid meets again."""
+    """The interval at which silent addresses are tried again, so that a partitioned grid
+    reunites.
+    """
     replicate_s: float = 5.0
-    """Interval at which some held records are looked through for new neighbours."""
+    """The interval at which a batch of stored records is copied to new neighbours that need
+    them.
+    """
     reoffer_s: float = 900.0
-    """Interval at which a near holder offers its records to all who should hold them."""
+    """The interval at which a peer near a key sends its records again to all peers that should
+    store them.
+    """
     republish_s_max: float = 600.0
-    """Longest interval at which an issuer stores its records again; doubles from 30 s."""
+    """The longest interval at which a node stores its own records again. It doubles from 30 s."""
     save_s: float = 2.0
-    """Interval at which changed contacts are written to disk: 4 KB at most."""
+    """The interval at which the contacts are saved if they have changed. They take at most 4 KB."""

@@ -1,13 +1,14 @@
-"""What a node does unasked: it pings, discovers, finds its grid again, hands records over and
-renews its own.
+"""The background work of a DHT node, which `dht.node.Node.run` starts.
 
-Rules this file keeps:
+The node pings its contacts to detect failures, and searches for new contacts to fill its routing
+table. It also copies its stored records to peers that have become responsible for them. A record
+belongs on the `REPLICAS` peers whose ids are nearest to its key.
 
-- every round is bounded in requests, every request in time, every interval has some randomness so
-  that peers started together don't act together;
-- records are handed over only to contacts that are in the table, by the two holders nearest to the
-  key, and once;
-- a peer that is alone tries all addresses it knows, for ever, with growing pauses.
+- Each round makes a bounded number of requests, and each request has a timeout.
+- Intervals vary randomly, so that peers that started together do not act in lockstep.
+- To avoid duplicate traffic, only the two holders nearest to a key copy its records. They send them
+  once to each new contact in the routing table, and again every `Tuning.reoffer_s`.
+- A node without contacts keeps trying all addresses that it knows, with growing pauses.
 """
 
 from __future__ import annotations
@@ -29,37 +30,47 @@ from dht.kademlia.tuning import Tuning
 from dht.network import Address
 
 REPLICAS = 8
-"""Contacts that hold a record: with 15 of 50 lost at once, all go once in 100,000 times."""
+"""The number of peers that store a record. If 15 of 50 peers fail together, all copies are lost
+with a probability of about 1 in 100,000.
+"""
 ONE_PLACE_MAX = 2 * REPLICAS
-"""With so few contacts the holders near a key are half of the grid; with more, records have two
-places.
+"""A node with more contacts than this also stores records near the key's bitwise complement (see
+`dht.core.records.antipode`). In a smaller grid, half of all peers already store each record.
 """
 SMALL_GRID = 20
-"""Up to so many contacts are all pinged in turn within `alive_for_s`."""
+"""A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""
 TICK_S = 0.5
 NAMED_PER_TICK = 8
-"""Contacts others named that are met in a tick: 16 a second fill a table in a minute at most."""
+"""The most contacts reported by other peers that get their first ping in one tick. The resulting 16
+a second fill a routing table within a minute.
+"""
 ALARM_S = 5.0
 ALARM_FACTOR = 4
-"""How long the others are pinged faster after a death: deaths come in groups."""
+"""Peers often fail together, so the ping rate is multiplied by this factor for `ALARM_S` after a
+contact is found dead.
+"""
 PINGS_AT_ONCE_MAX = 32
 BOOTSTRAPS_AT_ONCE_MAX = 16
 KEYS_PER_ROUND = 64
-"""Held keys looked through in a round of handing over."""
+"""The most keys that one round of `Upkeep.replicate` examines."""
 STORES_PER_ROUND = 64
-"""Records handed over in a round: 13 a second at most, whatever is held and whoever comes."""
+"""A round of `Upkeep.replicate` stops after this many copies, which makes about 13 a second."""
 REFRESHES_PER_ROUND = 4
 EXPLORED_PER_ROUND = 4
-"""Contacts asked about buckets with few contacts in a round of discovery."""
+"""The number of contacts that one round of discovery asks about the emptiest buckets."""
 EMPTIEST_BUCKETS = 3
 SUBTREES_ASKED = 8
-"""Subtrees a newcomer asks about: in one more level only a 256th of all peers could hide."""
+"""The number of subtrees of the id space that a joining node asks about. The remaining subtrees
+contain only 1/256 of all peers.
+"""
 RESPONSIBLE = 2
-"""The nearest holders of a key that hand its records over; two, as one may have just died."""
+"""The number of nearest holders that copy a key's records. It is two because one may have just
+failed.
+"""
 
 
 def places(protocol: Protocol, key: bytes) -> list[Target]:
-    """Return the ids near which the records of a key are held."""
+    """Return the one or two ids near which the records of `key` are stored."""
     return (
         [Target(key), Target(antipode(key))]
         if len(protocol.router) > ONE_PLACE_MAX
@@ -69,13 +80,13 @@ def places(protocol: Protocol, key: bytes) -> list[Target]:
 
 @dataclass
 class _Placed:
-    """Who should hold a key as of the last look, and when its records were last offered to all."""
+    """The peers that should store a key, as last computed, and the time of the last copy to all."""
 
     holders: dict[bytes, None]
     offered_s: float
 
 
-class GroupRepair:
+class Upkeep:
     """The background work of one node."""
 
     def __init__(
@@ -95,13 +106,13 @@ class GroupRepair:
         return seconds * self._protocol.rng.uniform(0.75, 1.25)
 
     async def every(self, seconds: float, work: Callable[[], Awaitable[None]]) -> None:
-        """Do `work` for ever, about every so many seconds."""
+        """Call `work` about every `seconds`, until cancelled."""
         while True:
             await trio.sleep(self._varied(seconds))
             await work()
 
     async def run(self) -> None:
-        """All of it, until cancelled."""
+        """Run all background work until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._bootstrap)
             nursery.start_soon(self._discover)
@@ -109,7 +120,7 @@ class GroupRepair:
             nursery.start_soon(self.every, self._tuning.replicate_s, self.replicate)
             nursery.start_soon(self.every, self._tuning.refresh_s, self._refresh)
 
-    # who lives
+    # ---- detecting failed contacts ----
 
     async def _keep_pinging(self) -> None:
         protocol = self._protocol
@@ -126,12 +137,16 @@ class GroupRepair:
                     await protocol.attention.wait()
 
     def _due(self) -> list[Contact]:
-        """Suspects, and the contacts unheard for longest, within the rate."""
+        """Return the contacts to ping in this tick.
+
+        They are the contacts suspected of having failed, some that other peers reported, and as
+        many of the longest silent contacts as the ping rate allows.
+        """
         protocol, now_s = self._protocol, trio.current_time()
         due = []
         for contact in list(protocol.suspects.values()):
             state = protocol.rpc.states.of(contact.id)
-            # the third follows at once
+            # After two misses, the third and last attempt follows without a pause.
             pause_s = self._tuning.second_miss_after_s if state.misses < 2 else 0.0
             if now_s >= state.missed_s + pause_s:
                 del protocol.suspects[contact.id]
@@ -153,12 +168,12 @@ class GroupRepair:
         try:
             await self._protocol.call_ping(contact)
         except Unanswered:
-            pass  # counted by the call
+            pass  # `Protocol.call` has recorded the miss.
         finally:
             del self._pinging[contact.id]
 
     async def _prove(self, contact: Contact) -> None:
-        """Ask a peer at the address it advertises; if it answers there, use that from now on."""
+        """Ping a peer at the address that it advertises, and use that address if it answers."""
         try:
             await self._protocol.call_ping(contact)
         except Unanswered:
@@ -166,10 +181,10 @@ class GroupRepair:
         self._protocol.rpc.states.of(contact.id).advertised = contact.address
         self._protocol.heard(contact)
 
-    # whom to know
+    # ---- finding new contacts ----
 
     async def _bootstrap(self) -> None:
-        """Try all known addresses while alone, later those from which nobody is in the table."""
+        """Keep trying the known addresses that do not belong to a contact in the routing table."""
         protocol, pause_s = self._protocol, 0.5
         if not self._addresses:
             self.ready.set()
@@ -203,14 +218,14 @@ class GroupRepair:
         self.ready.set()
 
     async def look_around(self) -> None:
-        """Look up the own id: the kademlia way to meet the neighbours and be met by them."""
+        """Look up this peer's own id, so that it and its nearest neighbours learn of each other."""
         await self._crawl(self._protocol.source_node.id)
 
     async def _explore(self) -> None:
-        """Ask some contacts, wherever they are, about the emptiest buckets.
+        """Ask a few random contacts for peers that belong in the emptiest buckets.
 
-        A lookup would ask those nearest to the target only: if none of them knows a whole subtree,
-        it stays unknown.
+        A normal lookup asks only the contacts nearest to its target. If none of those knows some
+        part of the id space, that part would never be found.
         """
         protocol = self._protocol
         emptiest = sorted(protocol.router.buckets, key=len)[:EMPTIEST_BUCKETS]
@@ -221,7 +236,9 @@ class GroupRepair:
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_subtrees(self, contact: Contact) -> None:
-        """On joining, ask the first contact about every subtree beside the own one."""
+        """Ask `contact` for peers in each subtree of the id space that branches off this peer's
+        id.
+        """
         own = self._protocol.source_node.long_id
         async with trio.open_nursery() as nursery:
             for depth in range(SUBTREES_ASKED):
@@ -230,7 +247,9 @@ class GroupRepair:
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_about(self, contact: Contact, target: int) -> None:
-        """Whom the contact names is met in time."""
+        """Ask `contact` for peers near `target`. The protocol queues the reported peers for a
+        ping.
+        """
         with contextlib.suppress(Unanswered):
             await self._protocol.call_find_node(contact, Target(target.to_bytes(20, "big")))
 
@@ -259,10 +278,10 @@ class GroupRepair:
             bucket.touch_last_updated()
             await self._crawl(rng.randint(*bucket.range).to_bytes(20, "big"))
 
-    # who holds what
+    # ---- copying records ----
 
     async def replicate(self) -> None:
-        """Hand some held records to contacts that should hold them and didn't before."""
+        """Copy a batch of stored records to the contacts that have become responsible for them."""
         storage, budget = self._protocol.storage, STORES_PER_ROUND
         if not self._keys:
             storage.cull()
@@ -281,19 +300,21 @@ class GroupRepair:
                     nursery.start_soon(self._hand_over, key, records, contact)
 
     def _place(self, key: bytes) -> Target:
-        """Return the place of a key's records that this peer looks after."""
+        """Return the id among `places(key)` that is nearest to this peer."""
         return min(places(self._protocol, key), key=self._protocol.source_node.distance_to)
 
     def _note_kept(self, key: bytes) -> None:
-        """Whoever brings a record tells all who should hold it now; only later comers need to
-        hear."""
+        """Record the current holders of a newly stored key.
+
+        The sender of a record stores it on all current holders, so only later ones need a copy.
+        """
         if key not in self._placed:
             nearest = self._protocol.router.find_neighbors(self._place(key), REPLICAS)
             offered_s = trio.current_time() + self._varied(0.5 * self._tuning.reoffer_s)
             self._placed[key] = _Placed({c.id: None for c in nearest}, offered_s)
 
     def _newcomers(self, key: bytes) -> list[Contact]:
-        """Return the new contacts that should hold `key` and are this peer's to tell."""
+        """Return the new holders of `key`, or an empty list if nearer peers must supply them."""
         protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)

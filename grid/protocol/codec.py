@@ -1,8 +1,9 @@
-"""The canonical encoding of all that peers sign, send each other and keep: `dht.core.codec`, for
-text of any kind.
+"""The canonical encoding of the values that peers sign, send to each other and store.
 
-The DHT's own messages hold no text that users chose; everything else does (file names, arguments,
-errors), so `grid` encodes and decodes here. The rules are those of `dht.core.codec`.
+This module extends `dht.core.codec`, whose rules apply here too. The DHT's codec rejects strings
+that are not valid UTF-8. The grid's messages contain file names, arguments and error messages,
+which can be such strings, so this codec encodes them with the extensions of `grid.msgpack`. Every
+other value has the same bytes in both codecs.
 """
 
 from __future__ import annotations
@@ -22,18 +23,19 @@ from grid import msgpack
 
 T = TypeVar("T")
 Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]
-"""Unix time that can be shown as a date."""
+"""A Unix time that is small enough to be displayed as a date."""
 
 encode: Final = msgpack.Encoder("sorted").encode
-"""Return a value's canonical bytes. Raises TypeError for what msgpack can't express."""
+"""Return the canonical encoding of a value. Raises TypeError if msgpack cannot represent it."""
 
 
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
-    """Return the value of `type_` that `data` holds. Raises `CodecError` for anything else.
+    """Return the value of `type_` that `data` encodes. Raises `CodecError` if `data` is invalid.
 
-    Signed values can't be migrated. A type that was once signed in another layout therefore has a
-    class method `from_earlier_layout(data)`, which returns None if the data isn't in that one
-    either.
+    A signed value cannot be converted to a new layout, because that would break its signature. A
+    type that an older release signed in another layout therefore defines the class method
+    `from_earlier_layout(data)`, which is called when normal decoding fails. The method returns None
+    if `data` is not in the older layout either.
     """
     try:
         return _decode(data, type_, msgpack.Decoder)

@@ -37,7 +37,7 @@ async def asked(
     discovery = Discovery(b"g" * 32, ("0.0.0.0", 4743), cast(Any, node), cast(Any, None))
     monkeypatch.setattr(discovery, "_own_addresses", lambda: [IPv4Interface(each) for each in own])
     with trio.move_on_after(time_s):
-        await discovery._ask_around()
+        await discovery._scan()
     return node.asked
 
 
