@@ -30,6 +30,7 @@ from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.refs import Ref, unload_unused
 from grid.api.session import task_output
 from grid.api.session.current import current
+from grid.api.session.seeds import GENERATORS
 from grid.api.session.session import Session
 from grid.api.stages.submit_stage import SubmitStage
 from grid.ipc import segment_format, wire
@@ -40,7 +41,6 @@ INLINE_BYTES_MAX: Final = 32 << 10
 """A larger checkpoint is a blob, not a part of the log."""
 BLOBS_MAX: Final = 50_000
 """That a script may name at a checkpoint: twice as many fit a frame."""
-GENERATORS: Final = {"random": ("getstate", "setstate"), "numpy.random": ("get_state", "set_state")}
 _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
 """In each pickle of a Ref or File."""
 
@@ -202,7 +202,7 @@ class Loop:
                 return f"the loop in line {line} would start over; {_EXAMPLE}"
             if name := self.variables.forgotten():
                 return f"the loop changes `{name}`, which doesn't come from grid.resume; make it a part of the state"
-        for stage in list(self._session.maps):
+        for stage in list(self._session.stages.maps):
             stage.flush()  # which cancels one that nobody wants any more
             if stage.unread:
                 return f"the map of {stage.name} has unread results; map a batch at a time and make the checkpoint after it"

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import threading
+import weakref
+from typing import Any
 
 from grid.api.errors import GridError
 from grid.ipc import wire
+from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
 """Stages with errors that nobody read, which the end of the script reports."""
@@ -57,10 +60,12 @@ class Stage:
 class OpenStages:
     """The stages of one session by their numbers, which count up from 0."""
 
-    def __init__(self) -> None:
+    def __init__(self, recorded_cuts: Record) -> None:
         self.lock = threading.RLock()
         """Guards the session's `error`, too: no stage opens unseen while the grid goes away."""
         self.by_number: dict[int, Stage] = {}
+        self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.recorded_cuts = recorded_cuts
         self.count = 0
         self._unread: list[Stage] = []
         self.ended = 0

@@ -32,7 +32,7 @@ from grid.api.pickling.values import pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind
 from grid.api.session.function_table import function_name
-from grid.api.session.seeds import stage_seed, task_seed
+from grid.api.session.seeds import GENERATORS, stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.ipc import script_header, segment_format, wire
 from grid.ipc.temporary import TemporaryFolder
@@ -41,7 +41,7 @@ Task = tuple[int, int, int]
 _MAIN: Task = (-1, -1, 0)
 
 
-class _Answers(Requests):
+class _LocalRequests(Requests):
     """Requests that are answered here."""
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
@@ -95,7 +95,7 @@ class InProcess(Session):
         )
         self.worker = self.nested = self.closing = False
         self.error: GridError | None = None
-        self.requests = _Answers(self.setup, self._folder.path)
+        self.requests = _LocalRequests(self.setup, self._folder.path)
         self.callers = None
         self.in_process = self
         self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
@@ -168,7 +168,7 @@ class InProcess(Session):
             segment = serialize.load_segment(data)
             before, self.task = self.task, (stage, index, attempt)
             try:
-                with _drawing(task_seed(stage_seed(self.setup.seed, stage), index)):
+                with _seeded(task_seed(stage_seed(self.setup.seed, stage), index)):
                     value = bind(segment, function)(segment.items[0])
                 break
             except BaseException as error:
@@ -279,13 +279,10 @@ class InProcessMap:
 
 
 @contextlib.contextmanager
-def _drawing(seed: int) -> Iterator[None]:
+def _seeded(seed: int) -> Iterator[None]:
     """Seed the global random generators as in a task; afterwards they are as before."""
     generators = []
-    for name, get, set_ in (
-        ("random", "getstate", "setstate"),
-        ("numpy.random", "get_state", "set_state"),
-    ):
+    for name, (get, set_) in GENERATORS.items():
         module = sys.modules.get(name)
         if hasattr(module, get):
             generators.append((getattr(module, set_), getattr(module, get)()))

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import hashlib
 
+GENERATORS = {"random": ("getstate", "setstate"), "numpy.random": ("get_state", "set_state")}
 _MASK = (1 << 64) - 1
 
 

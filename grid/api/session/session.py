@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import threading
 import traceback
-import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -77,9 +76,7 @@ class Session:
         self.callers: Callers | None = None
         """In a driver that shows itself what its tasks print."""
         self._on_other = on_other
-        self.stages = OpenStages()
-        self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The `MapStage`s that somebody may still read."""
+        self.stages = OpenStages(Record("" if self.worker else setup.replay))
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
         self.reading = Reading(self, channel, self._take, self.slot)
         self.callbacks = Callbacks(self.start_thread)
@@ -92,8 +89,6 @@ class Session:
             self.callbacks.stop,
             self.shared_memory.closed.set,
         ]
-        self.record = Record("" if self.worker else setup.replay)
-        """How maps were cut by an earlier run of the same script."""
         if not self.worker:
             # Later, after the script's last line, Python 3.12 would start none.
             self.start_threads()
@@ -253,10 +248,6 @@ class Session:
         parent_stage, parent_index, _ = self.task
         self.send(wire.Stage(number, fn, name, ordered, options, parent_stage, parent_index, kind))
         return number
-
-    def close_stage(self, stage: Stage) -> None:
-        """Forget a stage of which nothing more will be heard."""
-        self.stages.remove(stage)
 
     # ---- the end ---------------------------------------------------------------------------------
 

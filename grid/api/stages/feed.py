@@ -59,12 +59,8 @@ def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
             raise
         work = lambda: _feed_iterator(stage, iterator)  # noqa: E731
     context = contextvars.copy_context()
-    if (
-        stage.session.start_thread(
-            f"grid-feed-{stage.number}", lambda: context.run(_run, stage, work)
-        )
-        is None
-    ):
+    name = f"grid-feed-{stage.number}"
+    if stage.session.start_thread(name, lambda: context.run(_run, stage, work)) is None:
         context.run(_run, stage, work)
 
 
@@ -208,17 +204,12 @@ def _feed_numbers(stage: MapStage, iterator: Iterator[Any]) -> Any:
 
 def _may_go_on(stage: MapStage, wait: bool) -> bool:
     """Whether more may be sent; with `wait`, False means that the stage is over."""
-    if not stage.held and not (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX):
-        return not stage.over
-    if not wait:
-        return False
-    stage.session.wait(
-        stage.changed,
-        lambda: (
-            stage.over
-            or not (
-                stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)
-            )
-        ),
-    )
+    if _must_pause(stage):
+        if not wait:
+            return False
+        stage.session.wait(stage.changed, lambda: stage.over or not _must_pause(stage))
     return not stage.over
+
+
+def _must_pause(stage: MapStage) -> bool:
+    return stage.held or (stage.reading and stage.sent - stage.delivered > AHEAD_TASKS_MAX)

@@ -82,7 +82,6 @@ class MapStage(Stage):
         self._ready: deque[Arrived] = deque()
         self.input_error: BaseException | None = None
         """What the iterable or pickling an item raised; it comes after the last result."""
-        self.reading = False
         self.waits_for_input = False
         """Whether an iterator is being read, which may take its time for the next item."""
         self.delivered = 0
@@ -101,8 +100,8 @@ class MapStage(Stage):
         """Why files that came with unread results are not in place."""
         self._first_failure: Outcome | None = None
         super().__init__(session, function, iterables, name, ordered, options, kind)
-        session.maps.add(self)
-        self._cuts = session.record.take(name, ordered)
+        session.stages.maps.add(self)
+        self._cuts = session.stages.recorded_cuts.take(name, ordered)
         self._seen = (-1, 0.0)
         """In a replay: how many tasks there were at the last flush, and since when."""
         if session.callers is not None:
@@ -244,24 +243,17 @@ class MapStage(Stage):
     def _check_over(self) -> None:
         if self.total is not None and self._settled >= self.total and not self.over:
             self.over = True
-            self.session.close_stage(self)
+            self.session.stages.remove(self)
             if (self._first_failure or self._has_files) and not self.reading:
                 self.session.stages.remember(self, self._has_files)
 
     def on_cancelled(self, lo: int, hi: int) -> None:
+        error = concurrent.futures.CancelledError(f"{self.name} was cancelled")
         with self.changed:
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
-                self._end(concurrent.futures.CancelledError(f"{self.name} was cancelled"))
+                self._end(error)
             else:
-                self._arrive(
-                    Arrived(
-                        lo,
-                        1,
-                        error=Outcome(
-                            error=concurrent.futures.CancelledError(f"{self.name} was cancelled")
-                        ),
-                    )
-                )
+                self._arrive(Arrived(lo, 1, error=Outcome(error=error)))
 
     def fail(self, error: GridError) -> None:
         self._end(error)
@@ -273,7 +265,7 @@ class MapStage(Stage):
                 if error is not None and self.input_error is None:
                     self.input_error = error
             self.changed.notify_all()
-        self.session.close_stage(self)
+        self.session.stages.remove(self)
 
     def closed(self, error: BaseException | None) -> None:
         """The input has ended; `error`: because it raised."""

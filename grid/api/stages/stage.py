@@ -128,7 +128,7 @@ class Stage(open_stages.Stage):
             # Pages are consecutive, so the stage can't go on without this one.
             except GridError as error:
                 self.fail(error)
-                self.session.close_stage(self)
+                self.session.stages.remove(self)
                 self.session.send(wire.Cancel(self.number, 0, -1, str(error)))
                 raise
             self.session.send(

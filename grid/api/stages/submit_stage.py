@@ -167,7 +167,7 @@ class SubmitStage(Stage):
             # `total` is set after the last call was added, so it must be read first.
             if self.total is not None and not self._futures and not self.over:
                 self.over = True
-                self.session.close_stage(self)
+                self.session.stages.remove(self)
             self.changed.notify_all()
 
     def cancel_one(self, index: int) -> None:
@@ -186,7 +186,7 @@ class SubmitStage(Stage):
     def cancel(self, reason: str) -> None:
         if not self.over:
             self._end(CANCELLED)
-            self.session.close_stage(self)
+            self.session.stages.remove(self)
             self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
     def _end(self, outcome: Outcome) -> None:
