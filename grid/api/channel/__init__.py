@@ -1,3 +1,14 @@
-"""A process's end of the channel to its peer: who reads it, what is asked over it, and what is
-under way. Start with `channel.py`.
+"""The script's or worker's end of the channel to its peer.
+
+The peer is the grid's daemon on this machine, and the channel is the socket between the two
+processes. A `Session` (`grid.api.session.session`) is put together from the parts in this package.
+Start with `reading.py`, which explains which thread does what.
+
+- `reading.py` reads the channel, and lets other threads wait for messages.
+- `callbacks.py` runs the callbacks of futures in a thread of their own.
+- `flusher.py` sends calls that were buffered so that they could share a message.
+- `open_stages.py` tracks the unfinished stages. A stage holds the calls of one `map`, or the
+  submitted calls of one function.
+- `requests.py` sends requests to the peer, such as "store this data", and waits for the replies.
+- `task_slot.py` lets the peer run another task while a worker's task waits for calls of its own.
 """

@@ -1,16 +1,22 @@
 """The thread that runs the callbacks of a session's futures.
 
-Callbacks are the user's code. They may take long, make calls and wait for them, so the thread that
-reads the channel can't run them (see `reading.py`).
+Callbacks are the user's code. They may take long, make calls and wait for the results. The reader,
+which is the thread that receives results from the peer, therefore can't run them (see
+`reading.py`). It passes finished futures to `Callbacks.complete` instead. To settle a future means
+to mark it as done and to wake the threads that wait for it.
 
 Scripts are written for the standard process pool, where one thread settles a future, runs its
-callbacks, and only then settles the next. A script that has seen its last result may therefore
-count on the callbacks of all earlier ones. To keep that order, a future is settled in the callback
-thread if it has callbacks, or if any are still queued. Otherwise the reader settles it at once,
-which saves a switch between threads.
+callbacks, and only then settles the next future. A script that has seen its last result may
+therefore assume that the callbacks of all earlier results have run. To keep that order, the
+callback thread settles a future if the future has callbacks, or if any callbacks are still queued.
+Otherwise the reader settles the future at once, which saves a switch between threads.
 
-In the standard pool, a callback that waits for another future waits for ever. Here it works: while
+In the standard pool, a callback that waits for another future blocks for ever. Here it works: while
 a callback waits for the grid, futures are settled at once and only their callbacks stay queued.
+
+This class also counts backlogs. A backlog holds the calls that an `Executor` with `max_workers` has
+not sent yet. Like a callback, it can still make calls, so the script must wait for it before it
+exits.
 """
 
 from __future__ import annotations
@@ -30,29 +36,32 @@ class Future(Protocol):
     _done_callbacks: list[Any]
 
     def settle(self, outcome: Any) -> None:
-        """Become done, unless that has happened already. This runs none of the user's code."""
+        """Mark the future as done, unless it is done already. This runs none of the user's code."""
 
     def run_callbacks(self) -> None:
         """Run each callback once, and log what it raises."""
 
 
 class Callbacks:
-    """The futures of one session that wait for their turn, in the order in which they ended.
+    """The queue of futures whose callbacks have yet to run, in the order in which they finished.
 
-    The queue has at most one entry for each future that the script has made.
+    The queue needs no limit, because it has at most one entry for each of the script's futures.
     """
 
     def __init__(self, start_thread: StartThread) -> None:
         self.changed = threading.Condition()
-        """Guards all state here. It is notified when a future's turn or a backlog has ended."""
+        """The condition that guards all attributes. It is notified when the callbacks of a future
+        have run, and when a backlog has ended.
+        """
         self.queued = 0
+        """The number of futures that have ever been queued."""
         self.ended = 0
-        """This many of the `queued` futures have had their turn."""
+        """The number of queued futures whose callbacks have run."""
         self.backlogs_ended = 0
         self._backlogs = 0
         self._queue: deque[tuple[Future, Any]] = deque()
         self._unsettled: deque[tuple[Future, Any]] = deque()
-        """The end of the queue that is not settled yet."""
+        """The entries at the end of `_queue` whose futures are not settled yet."""
         self._arrived = threading.Condition(self.changed._lock)  # type: ignore[attr-defined]
         self._start_thread = start_thread
         self._thread: threading.Thread | None = None
@@ -85,7 +94,10 @@ class Callbacks:
         return self.ended == self.queued and not self._backlogs
 
     def complete(self, futures: Iterable[Future], outcome: object) -> None:
-        """Have each future settled with the outcome and its callbacks run. This never waits."""
+        """Settle the futures with `outcome` and run their callbacks, or queue them for that.
+
+        This never waits for a callback, so the reader may call it.
+        """
         with self.changed:
             at_once = self._stalled or self._thread is None
             for future in futures:
@@ -103,7 +115,9 @@ class Callbacks:
 
     @contextlib.contextmanager
     def stalled(self) -> Iterator[None]:
-        """Settle futures out of turn while the running callback waits for one."""
+        """Settle futures at once during this block, in which the running callback waits for the
+        grid.
+        """
         with self.changed:
             self._stalled = True
             while self._unsettled:
@@ -115,9 +129,7 @@ class Callbacks:
             self._stalled = False
 
     def begin_backlog(self) -> None:
-        """Count an executor's backlog, which may still make calls, so that the script's end waits
-        for it.
-        """
+        """Count an executor's backlog, so that the script waits for it before it exits."""
         with self.changed:
             self._backlogs += 1
 

@@ -1,4 +1,10 @@
-"""The thread that sends what stages hold back for a moment, so that it travels together."""
+"""The background thread that sends buffered calls to the peer.
+
+A stage holds the calls of one `map`, or the submitted calls of one function. It buffers calls for a
+moment, so that many calls can share one message. The script may then make no further call for a
+long time. The stage therefore registers with the session's `Flusher`, which calls the stage's
+`flush` method about `FLUSH_S` later.
+"""
 
 from __future__ import annotations
 
@@ -12,23 +18,24 @@ from grid.api.channel.open_stages import Stage
 from grid.api.errors import GridError
 
 FLUSH_S = 0.002
-"""How long a call may be held back while nobody waits for its result."""
+"""The time for which a call may stay buffered while no thread waits for its result."""
 
 
 class Flusher:
-    """Flushes the stages of one session."""
+    """The thread that flushes the stages of one session."""
 
     def __init__(self, start_thread: StartThread) -> None:
         self._start_thread = start_thread
         self._lock = threading.RLock()
-        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in finalisers
+        # Unlike an Event, a SimpleQueue may be used in a finalizer.
+        self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._awake = False
         self._started = False
         self._stages: dict[Stage, None] = {}
         self._stopped = False
 
     def start(self) -> None:
-        """Have the thread run."""
+        """Start the thread, unless that has been done already."""
         if not self._started:
             with self._lock:
                 if not self._started:
@@ -36,7 +43,7 @@ class Flusher:
                     self._start_thread("grid-flusher", self._run)
 
     def soon(self, stage: Stage) -> None:
-        """Flush this stage within FLUSH_S or so. Safe in a finaliser once the thread runs."""
+        """Flush `stage` in about `FLUSH_S`. Once the thread runs, a finalizer may call this too."""
         self._stages[stage] = None
         if not self._awake:
             self._awake = True
@@ -44,7 +51,7 @@ class Flusher:
             self.start()
 
     def stop(self) -> None:
-        """End the thread: the grid is gone."""
+        """Make the thread end, because the session is closed or has failed."""
         self._stopped = True
         self._wake.put(None)
 

@@ -1,6 +1,11 @@
-"""The stages of a session that are not over, and the end of a script or task, which waits for them.
+"""The table of a session's unfinished stages, and the interface that a stage offers to it.
 
-Stages are told of what arrives by whichever thread read it, and never under the lock of this table.
+A stage holds the calls of one `map`, or the submitted calls of one function. The implementations
+are in `grid.api.stages`. The session uses this table to pass each message from the peer to the
+right stage, and to wait for all stages when the script or a task ends.
+
+The `on_...` methods of a stage are called by the thread that has read the message, and never while
+the table's lock is held.
 """
 
 from __future__ import annotations
@@ -15,64 +20,79 @@ from grid.ipc import wire
 from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
-"""Stages with errors that nobody read, which the end of the script reports."""
+"""The largest number of stages whose unread errors are kept, to be reported when the script
+ends.
+"""
 
 
 class Stage:
-    """What a session calls of a stage."""
+    """The methods and attributes of a stage that the session uses."""
 
     number: int
     reading = False
-    """Whether somebody has begun to read it as a whole."""
+    """True once the caller has begun to iterate over the results of a map."""
 
     @property
     def idle(self) -> bool:
-        """Whether nothing of it is under way: of a map that is not over, something is."""
+        """True if none of the stage's calls is in progress. An unfinished map is never idle."""
         return False
 
     def on_result(
         self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
     ) -> None:
-        """Tasks [lo, hi) are done: values [skip, skip + hi - lo) of the segment."""
+        """Take the results of the tasks [lo, hi).
+
+        The pickled results are in `body`, or in the file `path` if that is given. The first `skip`
+        values there belong to other tasks.
+        """
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
-        """A task failed for good."""
+        """Take the error of a task that has failed and will not be retried."""
 
     def on_cancelled(self, lo: int, hi: int) -> None:
-        """Nothing more comes of these tasks."""
+        """Note that the tasks [lo, hi) were cancelled and will have no results."""
 
     def on_throttle(self, hold: bool) -> None:
-        """The peer wants no pages for now, or wants them again."""
+        """Stop sending calls if `hold` is true, and resume if it is false, as the peer has
+        asked.
+        """
 
     def flush(self) -> None:
-        """Send what waits, unless the peer says hold."""
+        """Send the buffered calls, unless the peer has asked for a pause."""
 
     def fail(self, error: GridError) -> None:
-        """The grid is gone."""
+        """End all unfinished calls with `error`, because the session has failed."""
 
     def cancel(self, reason: str) -> None:
-        """Nobody wants what is left of the stage."""
+        """Cancel all unfinished calls."""
 
     def finish(self) -> None:
-        """No more calls come and nobody reads any more: wait until the stage is over."""
+        """Wait until the stage has ended. The caller will add no calls and read no more results."""
 
 
 class OpenStages:
-    """The stages of one session by their numbers, which count up from 0."""
+    """The unfinished stages of one session. Stages are numbered from 0 in the order of creation."""
 
     def __init__(self, recorded_cuts: Record) -> None:
         self.lock = threading.RLock()
-        """Guards the session's `error`, too: no stage opens unseen while the grid goes away."""
+        """The lock of this table. It also guards `Session.error`, so that a stage that opens while
+        the session fails is either refused or notified of the failure.
+        """
         self.by_number: dict[int, Stage] = {}
         self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
+        """All `MapStage` objects that are still referenced. Finished ones may have unread
+        results.
+        """
         self.recorded_cuts = recorded_cuts
+        """The sizes of the batches into which an earlier run of the script divided its maps."""
         self.count = 0
+        """The number that the next stage will get."""
         self._unread: list[Stage] = []
         self.ended = 0
-        """Results and failures that arrived, of a task or more each."""
+        """The number of result and failure messages so far. Each covers at least one task."""
 
     def add(self, stage: Stage) -> int:
-        """Number a new stage."""
+        """Add a new stage, and return its number."""
         with self.lock:
             number = self.count
             self.count += 1
@@ -80,41 +100,46 @@ class OpenStages:
             return number
 
     def all(self) -> list[Stage]:
-        """Return the stages that are not over."""
+        """Return the unfinished stages."""
         with self.lock:
             return list(self.by_number.values())
 
     def busy(self) -> bool:
-        """Whether calls are under way."""
+        """Return whether any call is in progress."""
         return any(not stage.idle for stage in self.all())
 
     def remove(self, stage: Stage) -> None:
-        """Forget a stage of which nothing more will be heard."""
+        """Forget a stage that expects no further messages."""
         with self.lock:
             self.by_number.pop(stage.number, None)
 
     def remember(self, stage: Stage, files: bool) -> None:
-        """Have `finish` see to a stage whose tasks failed or left files and that nobody read."""
+        """Keep a finished stage whose results are unread, so that `finish_some` can handle it.
+
+        Its errors must still be reported. If `files` is true, its tasks have produced files or
+        printed text that must still be written, so the stage is kept even beyond `UNREAD_MAX`.
+        """
         with self.lock:
             if files or len(self._unread) < UNREAD_MAX:
                 self._unread.append(stage)
 
     def forget_read(self) -> None:
-        """Forget the remembered stages that were read after all."""
+        """Drop the stages kept by `remember` whose results the caller has since begun to read."""
         with self.lock:
             self._unread = [stage for stage in self._unread if not stage.reading]
 
     def finish_some(self) -> bool:
-        """Wait until the stages that are open now are over; return whether there were any."""
+        """Finish all open and remembered stages, and return whether there were any."""
         with self.lock:
             stages, self._unread = [*self._unread, *self.by_number.values()], []
-        # First those that are cancelled: they leave their slots to the others.
+        # Finishing a partly read map cancels it. Do that first, to free its slots for the other
+        # stages.
         for stage in sorted(stages, key=lambda stage: not stage.reading):
             stage.finish()
         return bool(stages)
 
     def cancel(self, reason: str) -> None:
-        """Give up all stages."""
+        """Cancel all stages."""
         for stage in self.all():
             with contextlib.suppress(GridError):
                 stage.cancel(reason)

@@ -1,21 +1,43 @@
-"""Reading a session's channel, and the threading model of a script's or a task's process.
+"""Reads the messages from the peer, and defines the threading model of scripts and workers.
 
-The model: one thread at a time reads the channel, and it only files what arrives. It runs none of
-the user's code, and it never waits for the peer or for a lock whose holder might do so. Results
-stay bytes until somebody asks for them, and the thread that asks unpickles them. The callbacks of
-futures run one after the other in a second thread (`callbacks.py`). All other threads, that one
-included, are ordinary clients: they pickle and send their own calls, and sleep until the reader has
-filed the answer. Because the reader always makes progress and calls nothing that could call it
-back, no client can keep another from its answer, and nothing is ever re-entered.
+A process that runs a job's script (a driver) or its tasks (a worker) has one socket to the peer,
+which is the grid's daemon on this machine. We call that socket the channel. The results of all
+calls and the replies to all requests arrive on it. The process's `Session` owns the channel and one
+`Reading`.
 
-A driver has a thread of its own for reading. Signal handlers, and so KeyboardInterrupt, run only in
-the main thread, where they could otherwise cut a frame in two.
+The problem. Any thread of the user's may make calls and wait for them. The user's code also runs in
+unexpected places: in the callbacks of futures, and during unpickling. Suppose that the thread that
+reads the channel also ran callbacks. A callback that calls `grid.submit(f).result()` would then
+wait for a message that only its own thread could read. Unpickling has the same problem, because it
+may fetch a stored object from the peer.
 
-A worker starts without that thread, because handing every bundle from one thread to another would
-slow down all tasks for the sake of the few that make calls. Its main thread is the reader while it
-waits, and its clock thread while a task runs. The first wait in another thread, or the first
-callback, starts the reader thread for good. A driver whose first call is made while Python shuts
-down, when some versions refuse to start threads, reads in the same way.
+The approach. Each thread has one of three roles:
+
+- The reader takes messages from the channel and stores each one with the stage or request that it
+  belongs to. Results are stored as bytes. Only one thread at a time is the reader.
+- The callback thread runs the callbacks of futures, one after the other (`callbacks.py`).
+- Client threads pickle and send their own calls, sleep until the reader has stored the answer, and
+  then unpickle it. All other threads are clients, and so is the callback thread.
+
+The invariant. The reader never runs the user's code. It also never waits for a reply from the peer,
+or for a lock whose holder might wait for one. The reader therefore always makes progress and is
+never re-entered, and no client can keep another client from its answer.
+
+An example. The main thread waits in `a.result()`, and `a` has a callback that calls `b.result()`.
+The reader stores the result of `a`, queues the callback and goes on reading. The callback thread
+then sleeps in `b.result()`, until the reader has stored the result of `b` too.
+
+Which thread is the reader depends on the process:
+
+- A driver has a dedicated reader thread. Python runs signal handlers only in the main thread, so a
+  KeyboardInterrupt can never stop the reader in the middle of a message.
+- A worker starts without a reader thread. Passing every batch of tasks from one thread to another
+  would slow down all tasks, although few tasks make calls. Instead, the main thread reads while it
+  waits, which we call pumping. While a task runs, the worker's periodic clock thread pumps. A
+  permanent reader thread is started when any other thread waits, or when a callback is added to a
+  future.
+- Some versions of Python refuse to start threads during shutdown. If a driver makes its first call
+  that late, its waiting threads pump, as in a worker.
 """
 
 from __future__ import annotations
@@ -32,15 +54,15 @@ from grid.ipc import frames
 from grid.ipc.channel import Channel, ChannelClosed
 
 PUMP_STEP_S = 0.05
-"""A waiting thread that reads notices within this time that another thread has ended its wait."""
+"""The interval at which a pumping thread checks whether another thread has ended its wait."""
 IDLE_STEP_S = 1.0
-"""A worker between tasks notices within this time that the reader thread has been started."""
+"""The interval at which an idle worker checks whether a reader thread has been started."""
 
 Ready = Callable[[], object]
 
 
 class Session(Protocol):
-    """The part of a session that reading needs."""
+    """The part of a session that `Reading` needs."""
 
     error: GridError | None
 
@@ -52,7 +74,11 @@ class Session(Protocol):
 
 
 class Reading:
-    """The reading of one session's channel. `take` files each frame; `slot` is a worker's."""
+    """The reader of one session's channel, and the methods with which other threads wait for it.
+
+    `take` is called with each message and its body, and must store them without blocking. `slot` is
+    given only in a worker, which lends its capacity to other tasks while it waits.
+    """
 
     def __init__(
         self,
@@ -69,20 +95,23 @@ class Reading:
         self._main = threading.main_thread()
         self._starting = threading.Lock()
         self._lock = threading.Lock()
-        """The reader holds this. Of two readers, each could take the frame that the other
-        awaits.
+        """The lock that the reader holds. If two threads read at once, each could take the message
+        that the other one is waiting for.
         """
         self._reader = 0
         """The identifier of the thread that holds the lock, or 0."""
 
     def start(self) -> None:
-        """Read the channel in a thread of its own from now on, if Python still starts threads."""
+        """Start the dedicated reader thread, unless it runs already or Python refuses new
+        threads.
+        """
         with self._starting:
             if self.thread is None and self._session.error is None:
                 self.thread = self._session.start_thread("grid-reader", self._read)
 
     def _read(self) -> None:
-        with self._lock:  # A thread that pumps sees `self.thread` and leaves.
+        # A pumping thread releases this lock as soon as it sees that `self.thread` is set.
+        with self._lock:
             self._reader = threading.get_ident()
             try:
                 while self._take_one():
@@ -91,7 +120,7 @@ class Reading:
                 self._reader = 0
 
     def _take_one(self) -> bool:
-        """File one frame. Return False if that failed, which ends the session."""
+        """Read and store one message. If that fails, fail the session and return False."""
         try:
             frame = self._channel.receive()
         except (ChannelClosed, frames.FrameError) as error:
@@ -99,7 +128,8 @@ class Reading:
             return False
         try:
             self._take(*frame)
-        except Exception as error:  # Somebody would wait for ever for what this frame has brought.
+        # The message is lost, so a thread that waits for it would otherwise never wake up.
+        except Exception as error:
             self._session.lose(error)
             return False
         return True
@@ -111,13 +141,16 @@ class Reading:
         timeout_s: float | None = None,
         for_peer: bool = False,
     ) -> bool:
-        """Block until `ready()` is true or the time is up, and return whether it is true.
+        """Block until `ready()` is true or `timeout_s` has passed, and return whether it is true.
 
-        Whoever makes it true must notify `condition`. A worker's main thread gives up its task's
-        slot meanwhile, unless it waits `for_peer` itself: another task would only wait, too.
+        The code that makes `ready()` true must notify `condition`.
 
-        Raises GridError in the reader, which can get here only through a finalizer or a signal
-        handler that has interrupted it.
+        While a worker's main thread waits, the peer may run another task in its slot. Pass
+        `for_peer` to keep the slot when waiting for a reply from the peer itself, such as a
+        download. Another task would probably just wait for the same download.
+
+        Raises GridError if the calling thread is the reader. That can happen only in a finalizer or
+        a signal handler that has interrupted the reader.
         """
         if ready():
             return True
@@ -147,9 +180,10 @@ class Reading:
     def pump(
         self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S
     ) -> bool:
-        """Be the reader until `until()` is true, and return whether it is.
+        """Read messages in the calling thread until `until()` is true, and return whether it is.
 
-        Gives up at the deadline, when the session fails, or when there is a reader thread.
+        This also returns at the monotonic time `deadline`, when the session fails, or when a
+        dedicated reader thread has been started. It checks for these every `step_s` seconds.
         """
         while not until():
             if self.thread is not None or self._session.error is not None:
@@ -160,8 +194,8 @@ class Reading:
         return True
 
     def _read_one(self, until: Ready, wait_s: float) -> bool:
-        """File a frame if this thread gets its turn and one arrives in time. Return whether it
-        did.
+        """Try to become the reader and to store one message. Return whether a message was
+        stored.
         """
         if not self._lock.acquire(timeout=wait_s):
             return False
@@ -173,7 +207,9 @@ class Reading:
             self._lock.release()
 
     def poll(self, done: Ready) -> bool:
-        """File what has arrived without waiting, and return whether `done()` is true then."""
+        """Store the messages that have already arrived, and return whether `done()` is then
+        true.
+        """
         if self._slot is not None:
             self._slot.polled()
         if threading.current_thread() is not self._main:

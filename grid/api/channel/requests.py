@@ -1,8 +1,12 @@
-"""What a process of a job asks its peer for: to store or fetch a blob, to open an input file, to
-count slots.
+"""Sends requests from a script or a worker to its peer, and waits for the replies.
 
-The process's session has one `Requests`. It is also found here, as `current()`, by code that runs
-only where there is a session and that the session itself is built on.
+The peer is the grid's daemon on this machine. A process asks it, for example, to store or fetch a
+blob (a file named by the hash of its content), to open an input file, or to count the grid's slots.
+Large data is not sent over the socket. It is written to a file in the spool folder, which both
+processes can access, and the request names that file.
+
+Each session has one `Requests` object. Modules that the session itself imports can't import the
+session in turn, so they get that object from `current()` in this module.
 """
 
 from __future__ import annotations
@@ -18,7 +22,10 @@ from grid.ipc import wire
 
 
 class Requests:
-    """Requests and their replies. `send` sends a frame, `wait` blocks until a function is true."""
+    """The pending requests of one session. Any thread may make a request.
+
+    `send` is `Session.send` and `wait` is `Reading.wait`.
+    """
 
     def __init__(
         self,
@@ -33,11 +40,14 @@ class Requests:
         self._replies: dict[int, wire.Reply | None] = {}
         self._changed = threading.Condition()
         self._error: GridError | None = None
-        # a sandbox that is started again has the same pids
+        # A restarted sandbox reuses process ids, so the counter for file names starts at random.
         self._spooled = int.from_bytes(os.urandom(5))
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
-        """Send `make(id)` and return its Reply. Raises GridError with the reply's error."""
+        """Send the message `make(request_id)` with `buffers` as its body, and return the reply.
+
+        Raises GridError if the reply reports an error, or if the session fails.
+        """
         with self._changed:
             self._count += 1
             number = self._count
@@ -55,31 +65,36 @@ class Requests:
         return reply
 
     def answer(self, reply: wire.Reply) -> None:
-        """A reply has arrived."""
+        """Pass a reply to the thread that is waiting for it, if that thread still waits."""
         with self._changed:
             if reply.id in self._replies:
                 self._replies[reply.id] = reply
                 self._changed.notify_all()
 
     def fail(self, error: GridError) -> None:
-        """No more replies will come."""
+        """Make all pending requests raise `error`, because no more replies will arrive."""
         with self._changed:
             self._error = error
             self._changed.notify_all()
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
-        """Store bytes as a blob; return its hex name. Raises GridError."""
+        """Store `parts`, which total `size` bytes, as one blob. Return its hash in hex.
+
+        Raises GridError if the blob can't be stored.
+        """
         if size <= wire.INLINE_BYTES_MAX:
             return self.ask(wire.Put, *parts).text
         path = self.spool(parts)
         return self.ask(lambda number: wire.Put(number, path)).text
 
     def fetch(self, blob: str, size: int) -> str:
-        """Return the path of a read-only file with the blob's bytes. Raises GridError."""
+        """Return the path of a read-only file with the blob's bytes. Raises GridError on
+        failure.
+        """
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
 
     def unlink(self, path: str) -> None:
-        """Remove the file of a result, or have the peer do it."""
+        """Remove a result's file. If the sandbox mounts it read-only, ask the peer to remove it."""
         try:
             os.unlink(path)
         except OSError as error:
@@ -88,15 +103,18 @@ class Requests:
                     self._send(wire.Unlink(path))
 
     def spool_path(self) -> str:
-        """Return a path in the spool folder that nothing has yet."""
+        """Return an unused path in the spool folder."""
         with self._changed:
             self._spooled += 1
-            # a sandbox reuses process ids
+            # Process ids are not unique across sandboxes, so the name also has a random part.
             name = f"{self._setup.role}-{os.getpid()}-{self._spooled}-{os.urandom(4).hex()}"
         return os.path.join(self._setup.spool, name)
 
     def spool(self, parts: Sequence[wire.Buffer]) -> str:
-        """Write the parts to a new file for the peer; return its path. Raises GridError."""
+        """Write `parts` to a new file in the spool folder, and return its path.
+
+        Raises GridError if the file can't be written.
+        """
         path = self.spool_path()
         try:
             with open(path, "wb") as file:
@@ -114,7 +132,7 @@ _current: Requests | None = None
 
 
 def attach(requests: Requests | None) -> None:
-    """Make this `current()`. Called with the process's session."""
+    """Set the object that `current()` returns. Pass None when the process's session ends."""
     global _current
     _current = requests
 

@@ -1,9 +1,18 @@
-"""A worker's slot while its task waits for calls of its own: the peer gives the slot to another
-task meanwhile.
+"""Frees a worker's slot while its task waits for calls that the task itself has made.
 
-A task may wait through the grid's functions, which say so, or in ways of its own: polling, an
-event, asyncio, threads. The worker's clock notices these (`look`): calls are under way, and the
-task hardly uses the processor, asks whether they are done, or none of them has ended for a while.
+A peer (the grid's daemon) runs as many tasks at a time as it has slots. A task may call `grid.map`
+or `grid.submit` and wait for the results. If all running tasks did that and kept their slots, the
+nested calls could never start. The worker therefore reports that its task is waiting, and the peer
+gives the slot to another task until the wait ends.
+
+The grid's own blocking functions, such as `Future.result`, report their waits exactly, through
+`TaskSlot.free`. But a task may also wait by polling, or on an event, a thread or asyncio. To detect
+that, a background thread of the worker calls `TaskSlot.look` periodically. It assumes that the task
+is waiting if nested calls are in progress and any of these is true:
+
+- The process uses little CPU time.
+- The task has asked whether a future is done.
+- None of the nested calls has ended for `SPIN_S`.
 """
 
 from __future__ import annotations
@@ -18,69 +27,81 @@ from grid.api.errors import GridError
 from grid.ipc import wire
 
 IDLE_SHARE = 0.25
-"""A task whose own calls are under way waits for them if it uses less of a processor than this."""
+"""A task with unfinished calls counts as waiting if it uses less than this share of one CPU."""
 SPIN_S = 0.5
-"""So does a busy one if none of its calls ends for so long: it may poll a variable."""
+"""Even a busy task counts as waiting if none of its calls has ended for this long, because it may
+be polling a variable in a loop.
+"""
 
 
 class TaskSlot:
-    """Says to the peer whether the running task waits. The main thread and the clock use it."""
+    """Reports to the peer whether the worker's running task is waiting.
+
+    The worker's main thread and its periodic background thread both use this object.
+    """
 
     def __init__(self, send: Callable[[wire.Message], None], stages: OpenStages) -> None:
         self._send = send
         self._stages = stages
         self._lock = threading.Lock()
-        self._waits = 0  # of the main thread, one within the other
-        self._idle = False  # the task waits in a way of its own
-        self._told = False  # the peer knows that the slot is free
+        # The number of nested `free` blocks that the main thread is in.
+        self._waits = 0
+        # True if `look` has concluded that the task is waiting.
+        self._idle = False
+        # True if the last report to the peer said that the slot is free.
+        self._reported_free = False
         self._polled = False
-        self._looked = (0.0, 0.0)  # clock and processor time at the last look at this task
-        self._moved = (0, 0.0)  # calls that had ended, and when that was first seen
+        # The monotonic time and the CPU time at the last call of `look` during this task.
+        self._last_sample = (0.0, 0.0)
+        # The last value of `OpenStages.ended`, and the time at which that value was first seen.
+        self._last_progress = (0, 0.0)
 
     @contextlib.contextmanager
     def free(self) -> Iterator[None]:
-        """The task waits meanwhile. Raises GridError when the peer is gone."""
+        """Free the slot for the duration of the block. Raises GridError if the peer is gone."""
         self._waits += 1
-        self._tell()
+        self._report()
         try:
             yield
         finally:
             self._waits -= 1
-            self._tell()
+            self._report()
 
     def polled(self) -> None:
-        """The task asks whether a call of its own is done."""
+        """Note that the task has asked whether one of its calls is done."""
         self._polled = True
 
     def look(self) -> None:
-        """Free the slot if all the task does is wait for its own calls; else take it back."""
+        """Free the slot if the task seems to be waiting for its calls, and reclaim it otherwise."""
         now_s, busy_s = time.monotonic(), time.process_time()
-        (before_s, used_s), self._looked = self._looked, (now_s, busy_s)
+        (before_s, used_s), self._last_sample = self._last_sample, (now_s, busy_s)
         if not before_s:
             return
         polled, self._polled = self._polled, False
-        if self._stages.ended != self._moved[0] or not self._stages.busy():
-            self._moved = self._stages.ended, now_s
+        if self._stages.ended != self._last_progress[0] or not self._stages.busy():
+            self._last_progress = self._stages.ended, now_s
         idle = (
             polled
             or busy_s - used_s < IDLE_SHARE * (now_s - before_s)
-            or now_s - self._moved[1] > SPIN_S
+            or now_s - self._last_progress[1] > SPIN_S
         )
         with self._lock:
             self._idle = idle and self._stages.busy()
-        self._tell()
+        self._report()
 
     def resume(self) -> None:
-        """The task has ended, and its calls with it."""
+        """Reclaim the slot and reset the measurements, because the task and its calls have
+        ended.
+        """
         with self._lock:
             self._idle = False
-        self._looked = 0.0, 0.0
-        self._tell()
+        self._last_sample = 0.0, 0.0
+        self._report()
 
-    def _tell(self) -> None:
+    def _report(self) -> None:
         with self._lock:
             free = self._waits > 0 or self._idle
-            if free != self._told:
-                self._told = free
+            if free != self._reported_free:
+                self._reported_free = free
                 with contextlib.nullcontext() if free else contextlib.suppress(GridError):
                     self._send(wire.Waiting(free))

@@ -1,1 +1,16 @@
-"""The state of one process that uses the grid, from its first call to its exit."""
+"""The state of one process that uses the grid, from its first call to its exit.
+
+That state is a `Session`. The process may be a driver, which runs a job's script, or a worker,
+which runs the job's tasks. Start with `session.py`.
+
+- `session.py` connects the process's calls to its peer, which is the grid's daemon.
+- `current.py` holds the process's one session, and starts it on first use.
+- `launch.py` starts a private one-machine grid for a plain `python job.py`.
+- `in_process.py` is a session that runs tasks in the script's own process, for debugging.
+- `function_table.py` sends each function to the peer once.
+- `process_state.py` captures the state of the caller that a function needs in a worker.
+- `seeds.py` derives the random seed of each task.
+- `task_output.py` writes the stdout of tasks when their results are read.
+- `callers.py` shows the output of tasks in the notebook cell that started them.
+- `shutdown.py` waits for unfinished calls when the process exits.
+"""

@@ -1,7 +1,10 @@
-"""Where a connected process shows what its tasks print: at the place from which they were called.
+"""Shows the output of tasks in the notebook cell from which the tasks were called.
 
-A notebook's sys.stderr finds the cell in a context variable, so each stage keeps the context of its
-latest call.
+After `grid.connect`, the peer (the grid's daemon) forwards each line that a task prints to the
+connected process, which writes it to `sys.stderr`. In a notebook, `sys.stderr` uses a context
+variable to choose the cell that gets the text. We therefore save the `contextvars` context of the
+latest call of each stage, and write the stage's output within that context. A stage holds the calls
+of one `map`, or the submitted calls of one function.
 """
 
 from __future__ import annotations
@@ -14,7 +17,9 @@ from typing import Any
 from grid.ipc import wire
 
 CALLERS_MAX = 256
-"""How many stages are remembered: prints may arrive after a stage's results."""
+"""The number of recent stages whose contexts are kept. A context can't be dropped when its stage
+ends, because printed lines may arrive after the results.
+"""
 
 
 class Callers:
@@ -24,17 +29,17 @@ class Callers:
         self._contexts: dict[int, contextvars.Context] = {}
 
     def note(self, stage: int) -> None:
-        """A call of this stage is being made: remember the context."""
+        """Save the current context as the place where the output of `stage` belongs."""
         self._contexts.pop(stage, None)
         self._contexts[stage] = contextvars.copy_context()
         for oldest in list(self._contexts)[:-CALLERS_MAX]:
             self._contexts.pop(oldest, None)
 
     def show(self, message: wire.Printed, body: Any) -> None:
-        """Write the lines to sys.stderr, each with its stage and task."""
+        """Write the lines in `body` to `sys.stderr`, each prefixed with its stage and task."""
         caller = self._contexts.get(message.made_by) or contextvars.Context()
         lines = bytes(body).decode(errors="backslashreplace").splitlines()
         text = "".join(f"[{message.stage}:{message.index}] {line}\n" for line in lines)
-        # The stream is closed, or is the user's own and fails.
+        # The stream may be closed, or the user may have replaced it with an object that fails.
         with contextlib.suppress(Exception):
             caller.copy().run(sys.stderr.write, text)

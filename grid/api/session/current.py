@@ -1,4 +1,13 @@
-"""This process's session. In `python job.py`, the first call starts one with an embedded grid."""
+"""Holds the one `Session` through which this process uses the grid.
+
+The functions of the API get the session from `current()`. Workers, submitted scripts and
+`grid.connect` install a session with `attach` beforehand. A script that is run as a plain `python
+job.py` has none, so its first call starts an embedded grid: a private grid on this machine alone
+(see `launch.py`). If `GRID_IN_PROCESS` is set, tasks run in the script's own process instead (see
+`in_process.py`).
+
+A forked child shares its parent's socket and must not use it, so its calls raise GridError.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +32,9 @@ if TYPE_CHECKING:
 _session: Session | None = None
 _embedded: Embedded | None = None
 _forked = False
-"""Whether this process was forked from one that had a session."""
+"""True if this process was forked from a process that had a session."""
 starting = threading.RLock()
-"""Held while a session is started, so that a process gets only one."""
+"""The lock that is held while a session is started, so that two threads don't both start one."""
 
 
 def attach(
@@ -34,7 +43,11 @@ def attach(
     on_other: Callable[[Any, Any], None] | None = None,
     make: Callable[..., Session] = Session,
 ) -> Session:
-    """Make and return this process's session. `setup` was its channel's first frame."""
+    """Create this process's session and return it.
+
+    `setup` is the first message that the peer sent on `channel`. `make` is called with the other
+    three arguments to construct the session.
+    """
     return _adopt(make(channel, setup, on_other))
 
 
@@ -50,7 +63,7 @@ def _adopt(session: Session) -> Session:
 
 
 def detach() -> None:
-    """Forget this process's session; the next call starts another."""
+    """Forget this process's session, so that the next call starts a new one."""
     global _session
     _session = None
     requests.attach(None)
@@ -62,7 +75,11 @@ def attached() -> Session | None:
 
 
 def current() -> Session:
-    """Return this process's session; start one if it has none. Raises GridError, RuntimeError."""
+    """Return this process's session, and start one if there is none.
+
+    Raises GridError if the session has failed or can't be started. Raises RuntimeError in a
+    `multiprocessing` child of a task, where a call means that the script lacks a `__main__` guard.
+    """
     session = _session
     if session is not None:
         if session.error is None:
@@ -81,7 +98,9 @@ def current() -> Session:
 
 
 def start() -> Session:
-    """Start an embedded grid, or have tasks run in this process. Called under `starting`."""
+    """Start a session with an embedded grid or in-process tasks. The caller must hold
+    `starting`.
+    """
     global _embedded
     if wants_in_process():
         from grid.api.session.in_process import InProcess
@@ -94,22 +113,22 @@ def start() -> Session:
 
 
 def wants_in_process() -> bool:
-    """Whether the user wants tasks to run in this process."""
+    """Return whether `GRID_IN_PROCESS` asks for tasks to run in this process."""
     return os.environ.get("GRID_IN_PROCESS", "") not in ("", "0")
 
 
 def is_embedded() -> bool:
-    """Whether this process's grid is an embedded one."""
+    """Return whether this process has started an embedded grid."""
     return _embedded is not None
 
 
 def is_forked() -> bool:
-    """Whether the session belongs to another process, from which this one was forked."""
+    """Return whether this process has inherited its session from its parent through a fork."""
     return _forked
 
 
 def leave(session: Session) -> None:
-    """Close this process's session, and see an embedded grid to its end."""
+    """Close this process's session. If it has an embedded grid, wait for that grid to stop."""
     global _embedded
     session.close()
     detach()

@@ -1,8 +1,11 @@
-"""The functions that calls are made with, as they travel: each once, with what it expects around it
-in its task.
+"""Sends the functions of `map` and `submit` to the peer, which is the grid's daemon.
 
-One that is too large for a frame is stored as a blob, and the blob's name and size travel in its
-place.
+A function is pickled together with the state of the calling process that it needs in a worker (see
+`process_state.py`). It is sent once and gets a number, by which later messages refer to it.
+
+A pickled function may be too large for one message. It is then stored as a blob, which is a file
+named by the hash of its content, and the message holds only the blob's hash and size. The worker
+calls `fetched` to get the real bytes.
 """
 
 from __future__ import annotations
@@ -22,20 +25,22 @@ from grid.api.session import process_state
 from grid.ipc import wire
 
 CAPTURED_BYTES_WARN = 10 << 20
-"""A function this large is sent whole to every worker, which deserves a warning."""
+"""The size of a pickled function above which we warn, because every worker receives all of it."""
 FUNCTIONS_MAX = 1024
-"""Functions remembered by content, so that mapping the same one again doesn't send it again."""
+"""The number of pickled functions that are remembered, so that they need not be sent again."""
 NAME_CHARS_MAX = 1_000
 STORED = b"stored "
-"""How the bytes begin that replace those of a stored function."""
+"""The prefix of a message body that names a blob instead of holding the pickled function."""
 
 
 class Defined(NamedTuple):
-    """A function that was sent: its number, the blobs that it needs, and its tasks' `__main__`."""
+    """A function that has been sent to the peer."""
 
     number: int
     refs: tuple[str, ...]
+    """The hashes of the blobs that a worker needs to load the function."""
     script: Script
+    """The definitions in `__main__` that the function's tasks will see."""
 
 
 class Functions:
@@ -48,10 +53,12 @@ class Functions:
         self._count = itertools.count()
 
     def define(self, function: Callable[..., Any], given: tuple[Any, ...] = ()) -> Defined:
-        """Send a function unless the same bytes were sent before.
+        """Pickle `function`, and send it unless the same bytes were sent before.
 
-        `given`: collections of what it will be called with, as far as they are known. Raises
-        TypeError if the function can't be pickled, GridError if the peer is gone.
+        `given` holds collections of the arguments that the function will get, as far as they are
+        known. They are used to warn about changes that a task makes and its caller won't see.
+
+        Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
         states = {**process_state.capture(), **lost_updates.watched(function, given)}
         data = dump_function(function, states)
@@ -70,17 +77,23 @@ class Functions:
         if number < 0:
             number = next(self._count)
             self._send(wire.Define(number, name, process_state.identify(pickled, states)), data)
-            if len(self._numbers) < FUNCTIONS_MAX:  # now it may be used by other threads, too
+            # Other threads may use the number only after the definition has been sent.
+            if len(self._numbers) < FUNCTIONS_MAX:
                 self._numbers[data] = number
         return Defined(number, refs, states[DEFINITIONS.name])
 
     def forget(self) -> None:
-        """Send each function anew from now on, so that the peer can forget them."""
+        """Forget which functions were sent, so that the peer may drop them. Later calls resend
+        them.
+        """
         self._numbers.clear()
 
 
 def fetched(data: wire.Buffer) -> wire.Buffer:
-    """Return a function's bytes, fetched if they were stored. Raises GridError."""
+    """Return the pickled function for the message body `data`, fetching its blob if it names one.
+
+    Raises GridError if the blob can't be fetched or read.
+    """
     if bytes(data[: len(STORED)]) != STORED:
         return data
     blob, size = bytes(data[len(STORED) :]).decode().split()
@@ -92,7 +105,7 @@ def fetched(data: wire.Buffer) -> wire.Buffer:
 
 
 def function_name(function: Callable[..., Any]) -> str:
-    """Return what people call this callable."""
+    """Return the name of a callable for messages and status displays, looking through partials."""
     inner = function
     while not hasattr(inner, "__qualname__") and hasattr(inner, "func"):
         inner = inner.func

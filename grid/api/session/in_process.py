@@ -1,10 +1,15 @@
-"""Tasks in the script's own process, one after the other: `GRID_IN_PROCESS=1 python job.py`, for
-debuggers, coverage and patches.
+"""Runs tasks one after the other in the script's own process, without a grid.
 
-Rules this file keeps: functions are called as they are, so that breakpoints and patches hold and
-errors keep their tracebacks; arguments and results are copied as they are on the grid, so that what
-can't travel, or is changed by a task, shows here, too. `submit` runs its call at once; a map runs a
-call when its result is asked for, those that nobody asks for at the script's end.
+`GRID_IN_PROCESS=1 python job.py` selects this mode. It is meant for debuggers, coverage tools and
+mocks. `current.py` then creates an `InProcess` instead of a normal session, and `map` and `submit`
+pass their calls to it.
+
+- Functions are called directly and are not pickled. Breakpoints and mocks therefore work, and
+  exceptions keep their tracebacks.
+- Arguments and results are copied by pickling, as on a grid. A value that can't be pickled
+  therefore fails here too, and a task's change to an argument doesn't reach the caller.
+- `submit` runs its call at once. A map runs each call when its result is requested. If the script
+  never begins to read a map, its calls run when the script ends.
 """
 
 from __future__ import annotations
@@ -42,14 +47,17 @@ _MAIN: Task = (-1, -1, 0)
 
 
 class _LocalRequests(Requests):
-    """Requests that are answered here."""
+    """Answers the requests that would normally go to the peer, and keeps stored data in
+    `folder`.
+    """
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
+        # Nothing is sent or awaited here, so `print` is only a placeholder for both functions.
         super().__init__(setup, print, print)
         self._folder = folder
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:
-        """Answer at once. Raises GridError."""
+        """Answer a request at once. Raises GridError if the request needs a real peer."""
         match make(0):
             case wire.Fetch(ref=name):
                 return wire.Reply(0, path=str(self._folder / name))
@@ -67,7 +75,7 @@ class _LocalRequests(Requests):
                 )
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
-        """Store bytes; return their name."""
+        """Write `parts` to a file that is named by their hash, and return that name."""
         data = b"".join(parts)
         name = hashlib.blake2b(data, digest_size=32).hexdigest()
         (self._folder / name).write_bytes(data)
@@ -75,7 +83,7 @@ class _LocalRequests(Requests):
 
 
 class InProcess(Session):
-    """A session without a grid: it makes the calls itself."""
+    """A session that runs each call itself. It has no channel, so it skips `Session.__init__`."""
 
     def __init__(self) -> None:
         script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
@@ -103,12 +111,12 @@ class InProcess(Session):
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
-        """By function and calling task: number of the stage, and how many calls it has had."""
+        """A stage number and a count of calls so far, for each function name and calling task."""
         self._maps: dict[InProcessMap, None] = {}
 
     @property
     def task(self) -> Task:
-        """(stage, index, attempt) of the task that runs."""
+        """The stage, index and attempt of the running task."""
         return self._running.get()
 
     @task.setter
@@ -124,7 +132,7 @@ class InProcess(Session):
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Any:
-        """Make the call; return its future, done."""
+        """Run the call, and return a future that is already done."""
         table = ClassTable()
         writer = serialize.SegmentWriter(segment_format.CALL, table)
         writer.add_pickled(pickle_call(args, kwargs, table))
@@ -148,7 +156,9 @@ class InProcess(Session):
         iterables: tuple[Iterable[Any], ...],
         safe: bool,
     ) -> Any:
-        """Return a map to be read later. safe: exceptions are results."""
+        """Return a map whose calls run later. If `safe` is true, it yields exceptions as
+        results.
+        """
         opened = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
         self._maps[opened] = None
         return opened
@@ -161,7 +171,11 @@ class InProcess(Session):
         stage: int,
         index: int,
     ) -> Any:
-        """Call the function on a copy of its arguments; return a copy of the result."""
+        """Call `function` on a copy of the arguments in `writer`, and return a copy of the result.
+
+        A call that raises is retried as `options` specify, and its last exception is raised. Raises
+        UnpicklableResult if the result can't be pickled.
+        """
         data = b"".join(writer.finish()[0])
         retries = self._retries if options.retries is None else options.retries
         for attempt in range(retries + 1):
@@ -186,26 +200,26 @@ class InProcess(Session):
     # ---- the end ----
 
     def forget(self, opened: InProcessMap) -> None:
-        """A map has nothing left to do."""
+        """Stop tracking a map that has no calls left to run."""
         self._maps.pop(opened, None)
 
     def finish(self) -> None:
-        """Make the calls of maps whose results nobody has begun to read."""
+        """Run the calls of the maps that the script never began to read."""
         while self._maps:
             next(iter(self._maps)).finish()
 
     def cancel_all(self, reason: str) -> None:
-        """Make no more calls."""
+        """Drop all maps, so that their remaining calls don't run at exit."""
         self._maps.clear()
 
     def close(self) -> None:
-        """Remove what was stored."""
+        """Remove the temporary folder with the stored data."""
         self.closing = True
         self._folder.remove()
 
 
 class InProcessMap:
-    """One call of map, with the methods of a MapStage that its readers use."""
+    """One call of `map`. It has the methods of `MapStage` that `grid.map` and `Executor` use."""
 
     def __init__(
         self,
@@ -229,7 +243,7 @@ class InProcessMap:
         self._begun = False
 
     def results(self, deadline: float | None = None) -> Iterator[Any]:
-        """Make each call as its result is asked for."""
+        """Run each call when its result is requested. Raises TimeoutError after `deadline`."""
         self._begun = True
         try:
             for value in self._values:
@@ -254,17 +268,17 @@ class InProcessMap:
             yield value
 
     def absorb(self) -> None:
-        """Make all calls now, for a later reader."""
+        """Run all calls and keep their results for later, unless reading has already begun."""
         if not self._begun:
             self._begun = True
             self._values = iter(list(self._values))
 
     def cancel(self, reason: str) -> None:
-        """Make no more calls."""
+        """Drop the iterator of the arguments, so that a map that has not begun runs no calls."""
         self._items = iter(())
 
     def finish(self) -> None:
-        """Make the calls if nobody has begun to read the results, and report what failed."""
+        """Run the calls if reading has not begun, and report any errors on stderr."""
         self._session.forget(self)
         if self._begun:
             return
@@ -272,7 +286,8 @@ class InProcessMap:
         errors = []
         try:
             errors += [value for value in self._values if isinstance(value, BaseException)]
-        except Exception as error:  # of the iterable
+        # The calls' errors are yielded as results, so this error comes from the input.
+        except Exception as error:
             errors.append(error)
         if errors:
             report_unread(len(errors), function_name(self._function), errors[0])
@@ -280,7 +295,7 @@ class InProcessMap:
 
 @contextlib.contextmanager
 def _seeded(seed: int) -> Iterator[None]:
-    """Seed the global random generators as in a task; afterwards they are as before."""
+    """Seed the global random generators as a worker would, and restore them after the block."""
     generators = []
     for name, (get, set_) in GENERATORS.items():
         module = sys.modules.get(name)

@@ -1,9 +1,16 @@
-"""The embedded grid of a plain `python job.py`: this machine alone, as a process of its own.
+"""Starts the embedded grid, which runs the tasks of a plain `python job.py`.
 
-It is `python -P -m grid.peer.embedded --fd N`, in its own process group, so that Ctrl-C
-reaches only the script. Its stdin is one JSON object, what `origin` returns. On the socket `--fd`
-it speaks the driver's protocol (`wire.py`): we send Ready, it sends Setup. It ends when the socket
-is closed; what tasks write to stderr goes to its stderr, which is ours.
+The embedded grid is a private grid on this machine alone. It is a child process, started as `python
+-P -m grid.peer.embedded --fd N` when the script makes its first call. It has its own process group,
+so that Ctrl-C reaches only the script.
+
+- On stdin, the child receives one JSON object that describes the script (see `origin`).
+- On the socket `--fd`, it speaks the same protocol as a real peer (`grid.ipc.wire`). The script
+  sends `Ready`, and the child answers with `Setup`.
+- It shares the script's stderr, so text that tasks write to stderr appears there.
+- It exits when the script closes the socket.
+
+`grid.connect` also uses `origin` and `greet`, to introduce itself to a real peer.
 """
 
 from __future__ import annotations
@@ -26,13 +33,19 @@ from grid.ipc.channel import Channel, ChannelClosed
 from grid.platform import loader
 
 START_S = 60.0
-"""The embedded grid takes half a second to start; a machine that needs a minute has stopped."""
+"""The longest wait for the first message. A start takes half a second, so a machine that needs a
+minute is stuck.
+"""
 EXIT_HEADER = 2
-"""The embedded grid's exit status when the script's header is wrong, as its stderr says."""
+"""The embedded grid's exit status if the script's header of inline metadata is invalid. It has then
+written the reason to stderr.
+"""
 END_S = 5.0
-"""How long the embedded grid may take to stop its workers once the socket is closed."""
+"""The time that the embedded grid gets to stop its workers after the socket is closed."""
 OWN_PYTHON = "peergrid-python"
-"""A file in the environment of `grid run`: it names the interpreter with grid's own packages."""
+"""The name of a file that `grid run` puts into the script's virtual environment. It holds the path
+of the interpreter in which the grid's own dependencies are installed.
+"""
 
 
 class Embedded(NamedTuple):
@@ -43,15 +56,16 @@ class Embedded(NamedTuple):
     setup: wire.Setup
 
     def stop(self) -> None:
-        """Wait for it to end by itself, which it does once the channel is closed; else end it."""
-        if _stop(self.process) < 0:  # a signal left it no time to remove its folder
+        """Wait for the child to exit, and kill it if it takes too long. Close the channel first."""
+        # A child that was killed by a signal could not remove its temporary folder.
+        if _stop(self.process) < 0:
             from grid.ipc.temporary import remove_abandoned
 
             remove_abandoned()
 
 
 def start() -> Embedded:
-    """Start a one-machine grid whose driver is this process. Raises GridError."""
+    """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
     ours, theirs = socket.socketpair()
     command = [_own_python(), "-P", "-m", "grid.peer.embedded", "--fd", str(theirs.fileno())]
     environment = loader.restarting_environment()
@@ -98,7 +112,10 @@ def start() -> Embedded:
 
 
 def _own_python() -> str:
-    """The interpreter that has grid's own packages, whatever versions of them the script wants."""
+    """Return the interpreter for the embedded grid.
+
+    Under `grid run`, the script's environment may have other versions of our dependencies.
+    """
     try:
         with open(os.path.join(sys.prefix, OWN_PYTHON), encoding="utf-8") as file:
             return file.read()
@@ -107,7 +124,7 @@ def _own_python() -> str:
 
 
 def origin() -> dict[str, Any]:
-    """Return where this process comes from, so that workers can import the same modules."""
+    """Describe this process's script, import path and flags, so that workers can match them."""
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     return {
         "path": [os.path.abspath(entry) for entry in sys.path],
@@ -122,13 +139,14 @@ def origin() -> dict[str, Any]:
 
 
 def greet(channel: Channel) -> wire.Setup | None:
-    """Introduce this process as a driver; return the peer's Setup, or None if there is none."""
+    """Send `Ready` to the peer. Return its `Setup`, or None if it doesn't answer with one."""
     message = _first_message(channel)
     return message if isinstance(message, wire.Setup) else None
 
 
 def _first_message(channel: Channel) -> object:
-    with contextlib.suppress(ChannelClosed):  # it may have said why before it ended
+    # Even if the other side has closed the socket, it may have sent the reason first.
+    with contextlib.suppress(ChannelClosed):
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
     try:
         if not select.select([channel], [], [], START_S)[0]:
@@ -140,6 +158,7 @@ def _first_message(channel: Channel) -> object:
 
 
 def _stop(started: subprocess.Popen[bytes]) -> int:
+    """Wait for the child to exit, escalating to SIGTERM and SIGKILL. Return its exit status."""
     for give_up in (started.terminate, started.kill):
         try:
             return started.wait(END_S)

@@ -1,13 +1,15 @@
-"""The state of the calling process that a function expects without naming it.
+"""Carries the caller's process state to the workers that run its functions.
 
-A function travels with all state in which its caller differs from a fresh process of the job: names
-in `__main__`, environment variables, files in the working folder. A worker applies it before it
-loads the function. Rules:
+A function depends on more than its arguments. It may read names in `__main__`, environment
+variables, or files in the working folder. When a script calls `map` or `submit`, we therefore
+capture everything in which its process differs from a fresh process of the job, and send that with
+the function. A worker applies the state before it loads the function. Each kind of state is handled
+by one `Aspect`.
 
-- if nothing differs, the function's bytes are its pickle alone;
-- the same script gives the same bytes each time it runs, so that a restarted driver finds its
-  calls;
-- `changed` is asked at every submit, so it takes a microsecond at most.
+- If nothing differs, only the function's own pickle is sent.
+- After a failure, the script is run again and its calls are matched with recorded results by their
+  bytes. The same script must therefore produce the same bytes in every run.
+- `changed` is called for every `submit`, so it should take no more than a microsecond.
 """
 
 from __future__ import annotations
@@ -23,34 +25,39 @@ from grid.api.settings import modules, process
 
 
 class Aspect(Protocol):
-    """One kind of state, under a name that is the same in every process of the job."""
+    """One kind of process state. Its `name` is the same in every process of the job."""
 
     name: str
 
     def capture(self) -> Any:
-        """In the calling process: return what differs, picklable; None if nothing does."""
+        """Return the caller's differences from a fresh process as a picklable value, or None."""
 
     def changed(self, state: Any) -> bool:
-        """Whether `capture` would return something else than `state` now."""
+        """Return whether `capture` would return something other than `state`."""
 
     def enter(self, state: Any) -> None:
-        """In a worker: apply the state of the function to be loaded next (None: it has none)."""
+        """Apply `state` in a worker before a function is loaded. None means no differences."""
 
 
 ASPECTS: list[Aspect] = [folder.ASPECT, process.PROCESS, definitions.DEFINITIONS, modules.MODULES]
-"""In the order in which they are entered."""
+"""All aspects, in the order in which a worker applies them."""
 FOR_CLOSED = (process.PROCESS,)
-"""Those that matter also to a task that neither looks names up nor opens files."""
+"""The aspects that can affect even a closed function, which is a function that neither looks up
+names at run time nor opens files (see `grid.api.analysis.purity.is_closed`).
+"""
 
 
 def capture() -> States:
-    """Return the state that a function called now expects around it."""
+    """Return the current state of each aspect that differs from a fresh process, by name."""
     found = {aspect.name: aspect.capture() for aspect in ASPECTS}
     return {name: state for name, state in found.items() if state is not None}
 
 
 def changed(states: States, closed: bool = False) -> bool:
-    """Whether `capture` would return other states now. `closed`: see `reach.is_closed`."""
+    """Return whether the process's state has changed since `capture` returned `states`.
+
+    If `closed` is true, only the aspects in `FOR_CLOSED` are checked.
+    """
     for aspect in FOR_CLOSED if closed else ASPECTS:  # noqa: SIM110 - a generator costs as much as an aspect
         if aspect.changed(states.get(aspect.name)):
             return True
@@ -58,17 +65,20 @@ def changed(states: States, closed: bool = False) -> bool:
 
 
 def enter(states: States) -> None:
-    """Make this worker's process what a function expects that travelled with `states`."""
+    """Apply `states`, which were sent with a function, to this worker's process."""
     for aspect in ASPECTS:
         aspect.enter(states.get(aspect.name))
 
 
 def identify(data: bytes, states: States) -> bytes:
-    """Name a function that was wrapped with these states, in 32 bytes that are the same whenever
-    the script runs; b"": hash it.
+    """Return a 32-byte hash that identifies a function in every run of the script.
 
-    Of what the script defined and the function doesn't use, only the code counts: data may tell the
-    time. But all of it counts for a function that looks names up by their text.
+    `data` is the function's pickle, wrapped with `states`. If there are no states, this returns
+    b"", which means that the peer should hash `data` itself.
+
+    The script's globals may hold values that differ between runs, such as a start time. For the
+    definitions that the function doesn't use, the hash therefore covers only the code. If the
+    function looks up names dynamically, it could use any definition, so the hash covers them all.
     """
     if not states:
         return b""

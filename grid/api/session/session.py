@@ -1,15 +1,17 @@
-"""The grid as one process sees it: its channel, its stages, its requests. In a driver and, for
-nested calls, in a worker.
+"""`Session`, the object through which one process makes calls on the grid.
 
-Rules this file keeps:
+A driver (the process that runs a job's script) has one session. So does each worker, because tasks
+may make calls too. The session owns the channel, which is the socket to the grid's daemon on this
+machine, the peer. It passes each incoming message to the pending request or the stage that it
+belongs to. A stage holds the calls of one `map`, or the submitted calls of one function.
+`grid.api.channel.reading` explains which thread does what.
 
-- `channel/reading.py` describes which thread does what; frames that are not for a session go to
-  `on_other`;
-- a lost channel, or an internal error in one of the session's threads, fails everything that waits,
-  once, so that the script ends with a message.
+If the channel is lost, or one of the session's threads has an internal error, the session fails.
+All pending and later calls then raise the same GridError, so that the script ends with a message
+and doesn't hang.
 
-A worker sets `session.task` before each task. If `session.nested` is true after a task, it calls
-`finish_task(failed)` before it reports the task's result.
+A worker sets `session.task` before each task. If `session.nested` is true after a task, the worker
+must call `finish_task` before it reports the task's result.
 """
 
 from __future__ import annotations
@@ -40,22 +42,30 @@ from grid.ipc.shared_memory import SharedMemory
 if TYPE_CHECKING:
     from grid.api.session.callers import Callers
 
-_OF_STAGES = frozenset({wire.Result, wire.Failure, wire.Cancelled, wire.Throttle})
+_STAGE_MESSAGES = frozenset({wire.Result, wire.Failure, wire.Cancelled, wire.Throttle})
 JOIN_S_MAX = 2.0
-"""A thread of a closed session ends in milliseconds, unless it is in a callback of the script's."""
+"""The longest wait for a thread of a closed session. A thread ends within milliseconds, unless it
+is running one of the script's callbacks.
+"""
 THREADS = "grid-reader", "grid-callbacks", "grid-flusher", "grid-shared", "grid-comparer"
-"""Those that end with their session. Others may wait for the script's iterators for ever."""
+"""The names of the threads that end when their session is closed. We don't wait for the grid's
+other threads, because they may be blocked in one of the script's iterators for ever.
+"""
 
 
 class Session:
-    """One process's end of a job."""
+    """The connection of one driver or worker to its job.
+
+    `setup` is the peer's first message, which describes the job and this process's role. Messages
+    that the session doesn't handle itself, such as a worker's tasks, are passed to `on_other`.
+    """
 
     in_process: Any = None
-    """This session, if it runs the calls itself, without a grid (`grid.api.session.in_process`)."""
+    """The session itself if it runs tasks in this process (see `in_process.py`), and else None."""
     open_functions: Any = None
-    """Those that have a stage open for submitted calls (`grid.api.calls.OpenFunctions`)."""
+    """The stages that accept further submitted calls (`grid.api.calls.OpenFunctions`)."""
     loop: Any = None
-    """The latest that makes checkpoints (`grid.api.checkpoints.Loop`)."""
+    """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 
     def __init__(
         self,
@@ -67,14 +77,15 @@ class Session:
         self.setup = setup
         self.worker = setup.role == "worker"
         self.task = (-1, -1, 0)
-        """(stage, index, attempt) of the running task, as given in its Run."""
+        """The stage, index and attempt of the running task. The stage is -1 outside a task."""
         self.nested = False
-        """Whether the running task made stages."""
+        """True if the running task has made calls of its own."""
         self.error: GridError | None = None
         self.closing = False
-        self._lost = False  # the channel went while calls were under way
+        # True if the session failed during a call, or failed because of an internal error.
+        self._lost_work = False
         self.callers: Callers | None = None
-        """In a driver that shows itself what its tasks print."""
+        """The object that displays the output of tasks. It exists only after `grid.connect`."""
         self._on_other = on_other
         self.stages = OpenStages(Record("" if self.worker else setup.replay))
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
@@ -90,20 +101,20 @@ class Session:
             self.shared_memory.closed.set,
         ]
         if not self.worker:
-            # Later, after the script's last line, Python 3.12 would start none.
+            # Start the threads early, because Python 3.12 starts none after the script's last line.
             self.start_threads()
 
     # ---- threads ---------------------------------------------------------------------------------
 
     def start_threads(self) -> None:
-        """Start the reader and the callback thread, unless they run already."""
+        """Start the reader thread and the callback thread, unless they run already."""
         self.callbacks.start()
         self.reading.start()
 
     def start_thread(self, name: str, work: Callable[[], None]) -> threading.Thread | None:
-        """Run `work` in a daemon thread. If it raises, the session fails, for others depend on it.
+        """Run `work` in a daemon thread. Return the thread, or None if Python refuses to start it.
 
-        Returns None if Python starts no more threads.
+        Other threads depend on `work`, so the whole session fails if it raises an exception.
         """
 
         def guarded() -> None:
@@ -122,7 +133,10 @@ class Session:
     def wait(
         self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None
     ) -> bool:
-        """Wait for calls, as `Reading.wait` does. A callback may do so, too."""
+        """Block until `ready()` is true or `timeout_s` has passed, and return whether it is true.
+
+        Use this to wait for the results of calls. Unlike `Reading.wait`, it is safe in a callback.
+        """
         if self.callbacks.is_current:
             with self.callbacks.stalled():
                 return self.reading.wait(condition, ready, timeout_s)
@@ -131,25 +145,31 @@ class Session:
         return found
 
     def poll(self, done: Ready) -> bool:
-        """Return whether calls are `done()`, after giving them the chance to be."""
+        """Handle the messages that have already arrived, and return whether `done()` is then
+        true.
+        """
         with self.callbacks.stalled() if self.callbacks.is_current else contextlib.nullcontext():
             return self.reading.poll(done)
 
     def wait_for_callbacks(self) -> None:
-        """Wait until the callbacks of the futures that are done have run. A callback doesn't
-        wait.
+        """Wait until the callbacks of all finished futures have run.
+
+        Inside a callback this returns at once, because the callback would wait for itself.
         """
         callbacks = self.callbacks
         callbacks.run_without_thread()
         if not callbacks.is_current:
-            with callbacks.changed:  # The reader holds it from settling a future to queueing it.
+            # The reader settles and queues a future under this lock, so the count includes every
+            # future that is done.
+            with callbacks.changed:
                 queued = callbacks.queued
             self.wait(callbacks.changed, lambda: callbacks.ended >= queued)
 
     def until_quiet(self, step: Callable[[], object]) -> None:
-        """Repeat `step`, which waits for calls, until nothing is left that could make more.
+        """Repeat `step`, which waits for calls, until nothing is left that could make more calls.
 
-        Callbacks and the backlogs of executors can. `step` returns true if it wants another round.
+        Callbacks can make more calls, and so can executors that have unsent calls. `step` may also
+        ask for another round by returning true.
         """
         callbacks = self.callbacks
         while True:
@@ -166,8 +186,9 @@ class Session:
     # ---- what arrives ----------------------------------------------------------------------------
 
     def _take(self, message: Any, body: Any) -> None:
+        """Pass one message from the peer to its recipient. This runs in the reader."""
         kind = type(message)
-        stage = self.stages.by_number.get(message.stage) if kind in _OF_STAGES else None
+        stage = self.stages.by_number.get(message.stage) if kind in _STAGE_MESSAGES else None
         if kind is wire.Result or kind is wire.Failure:
             self.stages.ended += 1
         if stage is not None:
@@ -189,11 +210,13 @@ class Session:
             self.callers.show(message, body)
         elif kind is wire.Result and message.path:
             self.requests.unlink(message.path)
-        elif kind not in _OF_STAGES and self._on_other is not None:
+        elif kind not in _STAGE_MESSAGES and self._on_other is not None:
             self._on_other(message, body)
 
     def lose(self, cause: BaseException) -> None:
-        """Fail everything that waits for the channel, because it is gone or can't be served."""
+        """Fail the session, because `cause` has closed the channel or stopped one of our
+        threads.
+        """
         if isinstance(cause, frames.FrameError):
             text = f"the peer speaks another version of the local protocol: {cause}"
         elif self.closing:
@@ -204,7 +227,7 @@ class Session:
             text = (
                 f"this process can't go on using the grid, because of an internal error: {cause!r}"
             )
-            self._lost = True
+            self._lost_work = True
             with contextlib.suppress(Exception):  # Memory may be short, or stderr closed.
                 traceback.print_exception(cause)
         self._fail(text)
@@ -215,7 +238,7 @@ class Session:
                 return
             self.error = error = GridError(text)
         stages = self.stages.all()
-        self._lost |= any(not stage.idle for stage in stages)
+        self._lost_work |= any(not stage.idle for stage in stages)
         self.requests.fail(error)
         for stage in stages:
             stage.fail(error)
@@ -224,7 +247,7 @@ class Session:
     # ---- sending ---------------------------------------------------------------------
 
     def send(self, message: wire.Message, *buffers: wire.Buffer) -> None:
-        """Send a frame. Raises GridError when the peer is gone."""
+        """Send a message with `buffers` as its body. Raises GridError if the session has failed."""
         if self.error is not None:
             raise self.error
         try:
@@ -239,7 +262,12 @@ class Session:
     def open_stage(
         self, stage: Stage, fn: int, name: str, ordered: bool, options: wire.Options, kind: int = 0
     ) -> int:
-        """Declare a new stage; return its number. Raises GridError when the peer is gone."""
+        """Announce a new stage to the peer, and return the stage's number.
+
+        `fn` is the number that `Functions.define` gave to the stage's function. `kind` is a
+        constant of `segment_format` that says how the arguments are packed. Raises GridError if the
+        session has failed.
+        """
         with self.stages.lock:
             if self.error is not None:
                 raise self.error
@@ -252,26 +280,29 @@ class Session:
     # ---- the end ---------------------------------------------------------------------------------
 
     def finish(self) -> None:
-        """Wait for all stages, as at a script's end; results that nobody reads are dropped.
+        """Wait for all stages, as at the end of a script, and drop the results that are unread.
 
-        Errors that nobody saw are reported on stderr, and what tasks printed is written to stdout
-        if nobody asked for it before. Raises GridError if the grid is gone before the stages are
-        over.
+        Unread errors are reported on stderr. Output of tasks that has not been shown yet is written
+        to stdout. Raises GridError if the session failed before the stages ended, unless the script
+        has already seen that error.
         """
         try:
             self.until_quiet(self.stages.finish_some)
-            # An error with a traceback was raised before.
-            if self._lost and self.error is not None and self.error.__traceback__ is None:
+            # An error that has a traceback was already raised once, so the script has seen it.
+            if self._lost_work and self.error is not None and self.error.__traceback__ is None:
                 raise self.error
         finally:
             task_output.show_all()
 
     def cancel_all(self, reason: str) -> None:
-        """Give up all stages, as when the script failed."""
+        """Cancel all stages, for example because the script has failed."""
         self.stages.cancel(reason)
 
     def finish_task(self, failed: bool) -> None:
-        """The task has ended: wait for the stages it left, or cancel them. Resets `nested`."""
+        """Wait for the calls that a finished task has left behind, or cancel them if it `failed`.
+
+        This resets `nested` for the next task.
+        """
         if failed:
             self.cancel_all("the task that made it failed")
         self.finish()
@@ -280,21 +311,23 @@ class Session:
         self.slot.resume()
 
     def close(self) -> None:
-        """Close the channel, and have the threads end."""
+        """Close the channel, and tell the session's threads to end."""
         self.closing = True
         self.channel.close()
         for stop in self.on_close:
             stop()
 
     def release(self) -> None:
-        """After `close`, at exit: let Python close the files, and run the finalizers, in the
-        script's globals.
+        """Drop the grid's references to the script's objects. Call this at exit, after `close`.
 
-        It never frees what daemon threads hold, nor what the grid's hooks lead to.
+        Python never frees objects that a daemon thread or one of the grid's hooks refers to.
+        Without this step, files in the script's globals would not be flushed and closed, and
+        finalizers would not run.
         """
         for thread in threading.enumerate():
             if thread.name in THREADS:
-                with contextlib.suppress(RuntimeError):  # it is only just being started
+                # `join` raises RuntimeError for a thread that is still starting.
+                with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
         for holder in (DEFINITIONS, MODULES, PROCESS):
             holder.release()

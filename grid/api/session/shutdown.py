@@ -1,8 +1,11 @@
-"""The end of a process that uses the grid: after its last line, its threads and its exit handlers.
+"""Finishes the script's calls and closes its session when the process exits.
 
-Python ends a script in this order: its last line, its other threads, its exit handlers, its
-streams. All of these may use the grid, so its session lasts until the last handler has run; then
-what nobody has read is waited for. Under `grid submit` the driver's process ends the same way.
+After a script's last line, Python waits for its other threads, runs its exit handlers, and flushes
+its streams. The threads and handlers may still use the grid. `import grid` therefore registers an
+early exit handler, which runs after the script's own handlers and calls `finish`. This happens both
+in a plain `python job.py` and in a script that was started with `grid submit`.
+
+If work is lost at this point, the process exits with status 120.
 """
 
 from __future__ import annotations
@@ -19,11 +22,13 @@ from grid.api.session import current, task_output
 
 
 def finish() -> None:
-    """Wait for what is under way, or give it up if the script failed; then leave the grid."""
+    """Wait for unfinished calls, or cancel them if the script failed. Then close the session."""
     session = current.attached()
     if session is None or session.worker or current.is_forked():
         return
     try:
+        # Python sets `last_value` after an uncaught exception. In the REPL, which has `ps1`, that
+        # exception did not end the program.
         if getattr(sys, "last_value", None) is not None and not hasattr(sys, "ps1"):
             session.cancel_all("the script failed")
             task_output.show_all()
@@ -47,13 +52,14 @@ def finish() -> None:
 
 
 def _keep_modules() -> None:
-    """Have Python clear the script's globals, and so close its files, even if something still holds
-    them.
+    """Make Python clear the globals of the script's modules at exit, which closes their files.
 
-    It does that at its end only if their module is still alive, too.
+    If something still refers to a module's globals, Python clears them only if the module object is
+    alive too. A reference from the globals to the module ensures that.
     """
     for name, module in list(sys.modules.items()):
-        with contextlib.suppress(OSError):  # the script has removed its working folder
+        # OSError means that the script has removed its working folder.
+        with contextlib.suppress(OSError):
             if type(module) is ModuleType and (
                 name == "__main__" or module_origin.is_own(vars(module).get("__file__"))
             ):
@@ -61,13 +67,17 @@ def _keep_modules() -> None:
 
 
 def _fail() -> None:
-    """Make this process's exit status other than 0, for work was lost."""
+    """Make this process exit with status 120, because work was lost.
+
+    An exit handler can't set the exit status. But Python exits with 120 if its final flush of
+    stderr fails, so we make that flush fail.
+    """
     sys.stdout.flush()
     sys.stderr = _Unflushable(sys.stderr)
 
 
 class _Unflushable:
-    """A stream whose flush fails at the interpreter's end, for an exit status of 120."""
+    """A wrapper of a stream that fails when the exiting interpreter flushes it."""
 
     def __init__(self, stream: Any) -> None:
         self._stream = stream
@@ -76,7 +86,7 @@ class _Unflushable:
         return getattr(self._stream, name)
 
     def flush(self) -> None:
-        """Flush the stream; raise OSError if the interpreter itself calls."""
+        """Flush the stream. Raise OSError if the caller is the interpreter and not Python code."""
         self._stream.flush()
         try:
             sys._getframe(1)

@@ -1,10 +1,14 @@
-"""What tasks wrote to their stdout, on its way to the stdout of their caller.
+"""Writes the text that tasks printed to the stdout of the process that called them.
 
-It travels with their results, as do the files that they left (`grid.api.folders`). Rules:
+A worker captures a task's stdout and sends it with the task's result, together with the files that
+the task wrote. Both are `Change` objects, and printed text is a change without a file name. This
+module keeps the text and passes the files on to `grid.api.folders`. A task is identified by a
+`Key`: the number of the `map` or `submit` call, and the task's index in it.
 
-- it is written right before the result is handed over, as if the caller had made the call itself;
-- prints of results that nobody reads come at the end, in the order of the calls;
-- bytes stay as they are, unless the caller has replaced its stdout by a stream of text.
+- The text is written just before the caller gets the result, as if the function had run locally.
+- The text of unread results is written when the script ends, in the order of the calls.
+- The bytes are written unchanged, unless the caller has replaced `sys.stdout` with an object that
+  takes only text.
 """
 
 from __future__ import annotations
@@ -19,12 +23,17 @@ from grid.api.folders import changes, folder
 from grid.api.folders.changes import Change, Key
 
 shown_live = False
-"""Whether this process shows prints as they are made instead (`grid.api.session.callers`)."""
+"""True after `grid.connect`, where `callers.py` shows the text as soon as it is printed. The copy
+that arrives with the result is then dropped.
+"""
 _kept: dict[Key, list[Any]] = {}
 
 
 def arrive(found: Sequence[Change], key: Key) -> None:
-    """A result has arrived: put its task's files in place, keep its prints. Raises GridError."""
+    """Write the files of the task `key`, and keep its printed text for `show`.
+
+    Raises GridError if the files can't be written.
+    """
     texts = [change.data for change in found if not change.name]
     if texts:
         if not shown_live:
@@ -34,19 +43,22 @@ def arrive(found: Sequence[Change], key: Key) -> None:
 
 
 def holds(key: Key) -> bool:
-    """Whether something that this task wrote was not shown yet."""
+    """Return whether the task `key` printed text that has not been shown yet."""
     return key in _kept
 
 
 def show(key: Key) -> None:
-    """Write what a task wrote, for its result is handed over now. Raises what stdout raises."""
+    """Write the printed text of the task `key`. Errors of `sys.stdout` are propagated."""
     if _kept:
         for text in _kept.pop(key, ()):
             _write(text)
 
 
 def show_all() -> None:
-    """Write what belongs to results that nobody read. Raises what stdout raises, GridError."""
+    """Write all remaining text, in the order of the calls.
+
+    Errors of `sys.stdout` are propagated. Raises GridError if a long text can't be fetched.
+    """
     for key in sorted(_kept):
         show(key)
 
@@ -62,5 +74,6 @@ def _write(text: Any) -> None:
         out.flush()
         out.buffer.write(data)
         out.flush()
-    else:  # a notebook's, a StringIO, one that writes to several places
+    # The stream may belong to a notebook, be a StringIO, or copy its text to several places.
+    else:
         out.write(str(data, getattr(out, "encoding", None) or "utf-8", "surrogateescape"))

@@ -1,3 +1,12 @@
-"""Stages: the calls of one `map`, or the submitted calls of one function, on their way to the peer
-and back. Start with `stage.py`.
+"""Sends a script's calls to the peer (the grid's daemon), and returns their results.
+
+A stage holds the calls of one `map`, or the submitted calls of one function. `grid.api.calls`
+creates the stages. Start with `stage.py`.
+
+- `stage.py` is the base class, which batches pickled arguments and sends them.
+- `map_stage.py` is the stage of a `map`, and `feed.py` fills it from the map's iterables.
+- `submit_stage.py` is the stage of submitted calls, with their futures.
+- `futures.py` is the base class of those futures.
+- `outcomes.py` holds results and errors until a thread asks for them to be unpickled.
+- `ordered_wait.py` makes `wait` and `as_completed` repeatable when a script is run again.
 """

@@ -1,12 +1,16 @@
-"""Feeds a map: takes items from its iterables as they are needed, in bounded memory.
+"""Takes the items of a `grid.map` from its iterables and adds them to the map's `MapStage`.
 
-Rules this file keeps:
+The stage pickles the items into segments, each of which holds the arguments of consecutive tasks,
+and sends them to the peer (the grid's daemon). The input may be endless or may block, so it is read
+gradually and with bounded memory:
 
-- the caller's thread feeds sequences of builtin types for CALLER_S; the rest, and whatever may
-  block, is fed by a thread of its own;
-- each item is pickled before an iterator is asked for the next, except for numbers, which can't
-  change;
-- no more items are taken while the peer wants none, or the reader is AHEAD_TASKS_MAX behind.
+- Built-in collections and NumPy arrays can't block. The calling thread feeds them for up to
+  `CALLER_S`, and a background thread feeds the rest. Any other iterable is fed by a background
+  thread from the start.
+- An iterator may yield the same object repeatedly and change it in between. Each item is therefore
+  pickled before the next is requested. Numbers are immutable, so they are pickled in batches.
+- Feeding pauses when the peer asks for that, or when the caller has begun to read results and is
+  more than `AHEAD_TASKS_MAX` tasks behind.
 """
 
 from __future__ import annotations
@@ -22,10 +26,17 @@ from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
 
 CALLER_S = 0.005
-"""How long `map` cuts its input in the caller's thread. Another thread costs 0.1 ms."""
+"""The time for which `map` feeds in the calling thread. This saves short maps the 0.1 ms that a new
+thread costs.
+"""
 AHEAD_TASKS_MAX = 1 << 18
-"""Tasks sent ahead of the reader: an endless input must not fill the peer's disk."""
+"""The largest number of tasks that are sent ahead of the caller's reading. Without a limit, an
+endless input would fill the peer's disk.
+"""
 FIRST_BUDGET = 1
+"""The size of the first batch of numbers from an iterator. It is small so that work starts at once.
+Each later batch is `BUDGET_GROWTH` times as large, up to half a full segment.
+"""
 BUDGET_GROWTH = 16
 NUMBERS = frozenset({int, float, bool, complex, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
@@ -34,7 +45,11 @@ _COPY_ITEMS_MAX = 100_000
 
 
 def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
-    """Feed the stage, from another thread after CALLER_S. Raises if an input can't be iterated."""
+    """Begin to feed `stage` from `iterables`, and leave what remains to a background thread.
+
+    If `iter()` fails for an input, the stage is cancelled and the error is raised. Later errors of
+    the input are raised to the caller after the results of the preceding items.
+    """
     sources = [_as_sequence(iterable) for iterable in iterables]
     rest = 0
     if all(source is not None for source in sources):
@@ -82,7 +97,7 @@ def _close(stage: MapStage, error: BaseException) -> None:
 
 
 def _as_sequence(iterable: Any) -> Sequence[Any] | None:
-    """Return a sequence if neither its length nor slicing it can block or run user code."""
+    """Return the input as a sequence whose slicing can't block or run user code, or else None."""
     kind = type(iterable)
     if kind is list or kind is tuple or kind is range:
         return iterable  # type: ignore[no-any-return]
@@ -101,7 +116,11 @@ def _as_sequence(iterable: Any) -> Sequence[Any] | None:
 def _feed_sequences(
     stage: MapStage, sequences: list[Sequence[Any]], position: int, deadline: float | None
 ) -> int:
-    """Feed from `position` on; return -1 when all is sent, at the deadline where to go on."""
+    """Feed the items from `position` on. Return the position to continue at, or -1 if none is left.
+
+    With a `deadline`, this returns when the time is up or feeding must pause. Without one, it waits
+    during pauses.
+    """
     single = sequences[0] if len(sequences) == 1 else None
     as_slices = single is not None and type(single) not in (list, tuple) and _slices_well(single)
     step = SEGMENT_TASKS_MAX if as_slices else 4096
@@ -149,12 +168,16 @@ def _feed_chunk(
 
 
 def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
-    """Whether the items make a segment of their own; not if a replay is in the middle of one."""
+    """Return whether `chunk` can be pickled at once, as a segment of its own.
+
+    It must hold only numbers. When a script is run again, segments must match those of the earlier
+    run, so a half-filled segment must not be ended early.
+    """
     return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
 
 
 def _slices_well(sequence: Any) -> bool:
-    """Whether its slices are small and hold the same items that iterating over it gives."""
+    """Return whether a range or array has items small enough to be sent in slices."""
     return type(sequence) is range or _row_bytes(sequence) < SEGMENT_BYTES // 2
 
 
@@ -183,7 +206,7 @@ _END = object()
 
 
 def _feed_numbers(stage: MapStage, iterator: Iterator[Any]) -> Any:
-    """Feed numbers; return the first item that is not one, or _END."""
+    """Feed items for as long as they are numbers. Return the first other item, or else `_END`."""
     budget = left = FIRST_BUDGET
     append = stage.run.append
     for item in iterator:
@@ -203,7 +226,10 @@ def _feed_numbers(stage: MapStage, iterator: Iterator[Any]) -> Any:
 
 
 def _may_go_on(stage: MapStage, wait: bool) -> bool:
-    """Whether more may be sent; with `wait`, False means that the stage is over."""
+    """Return whether more items may be added.
+
+    If `wait` is true, this blocks during a pause, so False means that the stage has ended.
+    """
     if _must_pause(stage):
         if not wait:
             return False

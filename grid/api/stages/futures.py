@@ -1,8 +1,15 @@
-"""Futures that know in which order they were done, which is the same when a script runs again.
+"""`OrderedFuture`, the base class of the futures that `grid.submit` returns.
 
-They differ from the standard ones in two more ways, both so that the thread that settles them runs
-none of the user's code: the outcome is unpickled by the first thread that asks for it, and the
-callbacks are a step of their own.
+To settle a future means to mark it as done and to wake the threads that wait for it. That is
+usually done by the thread that reads the results from the grid, which must never run the user's
+code (see `grid.api.channel.reading`). These futures therefore differ from the standard ones in two
+ways:
+
+- The result stays pickled until the first thread asks for it.
+- Settling doesn't run the callbacks. `run_callbacks` is a separate step.
+
+Each future also records its position in the order of completion. When a script is run again after a
+failure, its futures complete in the same order, and `ordered_wait.py` relies on that.
 """
 
 from __future__ import annotations
@@ -27,10 +34,11 @@ _settled = itertools.count()
 
 
 class _LazyCondition(_RLock):
-    """A condition that is only a lock until a thread waits on it, which few futures ever see.
+    """A lock that creates a real condition only when a thread waits on it, which is rare.
 
-    A `threading.Condition` is eight objects for the garbage collector, and is entered through
-    Python code: that was a third of what a trivial call cost its script.
+    A `threading.Condition` consists of eight objects that the garbage collector tracks, and
+    entering it runs Python code. With one for each future, that would be a third of the script's
+    cost for a trivial call.
     """
 
     _real: threading.Condition | None = None
@@ -47,21 +55,27 @@ class _LazyCondition(_RLock):
 
 
 class OrderedFuture(concurrent.futures.Future[Any]):
-    """A future that knows when it was done. Its hash is alike in each run, for sets' order."""
+    """A future that records its position in the order of completion.
+
+    Subclasses must define a hash that is the same in every run of the script, so that a set of
+    futures is iterated in the same order each time.
+    """
 
     settled = -1
-    """Its place among this process's futures that are done; -1: it is not."""
+    """The future's position in this process's order of completion, or -1 if it is not done."""
     call = -1
-    """Its number among this process's calls."""
+    """The number of the future's call among all `map` and `submit` calls of this process."""
     index = -1
-    """The index of its task in its stage."""
+    """The index of the future's task in its stage, which is its group of submitted calls."""
     on_settled: Callable[[Any], None] | None = None
-    """A hook for the grid's own bookkeeping. The reader may call it, so it must not wait."""
+    """An internal hook that is called when the future is settled. It must not block, because the
+    thread that reads all results may call it.
+    """
     _outcome: Outcome | None = None
-    """The outcome, from the moment when the future is settled until somebody asks for it."""
+    """The pickled result or error, from the time the future is settled until it is unpickled."""
 
     def __init__(self) -> None:
-        # As Future.__init__, but for the condition. A test compares the two.
+        # This repeats `Future.__init__` with a cheaper condition. A test checks that they match.
         self._condition = _LazyCondition()
         self._state = PENDING
         self._result = None
@@ -80,11 +94,13 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         return super().__repr__()
 
     def is_settled(self) -> bool:
-        """Return True if the future is done, without looking at the channel."""
+        """Return whether the future is done, without checking for newly arrived results."""
         return self.settled >= 0
 
     def settle(self, outcome: Outcome) -> None:
-        """Become done and wake whoever waits, unless that has happened already."""
+        """Mark the future as done with `outcome` and wake its waiters, unless it is done
+        already.
+        """
         with self._condition:
             if self._state not in (PENDING, RUNNING):
                 return
@@ -106,7 +122,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             hook(self)
 
     def run_callbacks(self) -> None:
-        """Run the callbacks of a future that is done, each once, and log what they raise."""
+        """Run each callback of a finished future once, and log the exceptions that they raise."""
         with self._condition:
             callbacks, self._done_callbacks = self._done_callbacks, []
         for callback in callbacks:
@@ -121,7 +137,9 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                 LOGGER.exception("exception calling callback for %r", self)
 
     def load(self) -> BaseException | None:
-        """Unpickle the outcome if there is one and nobody has done so yet. Return the error."""
+        """Unpickle the outcome if that is still to be done. Return the call's exception, or
+        None.
+        """
         outcome = self._outcome
         if outcome is not None:
             with outcome.lock:
@@ -132,17 +150,21 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         return self._exception
 
     def result(self, timeout: float | None = None) -> Any:
-        """As concurrent.futures.Future.result."""
+        """Wait for the call and return its result, like `concurrent.futures.Future.result`."""
         self.exception(timeout)
         return super().result()
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """As concurrent.futures.Future.exception. Writes what the call printed, once."""
+        """Wait for the call and return its exception, like `concurrent.futures.Future.exception`.
+
+        The first call also writes the text that the task printed.
+        """
         if self._state != FINISHED:
             super().exception(timeout)
         if self._condition._is_owned():  # type: ignore[attr-defined]
-            # `concurrent.futures.wait` asks only whether there is an error. It holds the locks of
-            # all its futures meanwhile, and the reader may need those, so nothing may wait here.
+            # The caller is `concurrent.futures.wait`, which holds the locks of all its futures.
+            # Unpickling could wait for the reader thread, which may need those locks. `wait` only
+            # checks whether there is an error, so a placeholder is enough.
             outcome = self._outcome
             return (
                 TaskError("the task failed")

@@ -1,11 +1,17 @@
-"""The stage of one call of map, to which `feed.py` adds items and whose results the caller
-reads.
+"""`MapStage`, which sends the items of one `grid.map` to the peer and yields the results.
 
-Rules this file keeps:
+The peer is the grid's daemon on this machine. Three threads may use a stage at once. The feeder
+(`feed.py`) adds items. The session's reader thread stores results as they arrive. The caller
+iterates over `results()`, which unpickles them.
 
-- what arrives stays bytes until it is read;
-- a generator that was never begun may be dropped: the calls are made all the same. One that was
-  begun and is closed cancels the rest, also when the garbage collector closes it.
+Items are pickled into segments, each of which holds the arguments of consecutive tasks, and
+segments are sent in messages called pages. In a replay, where the script is run again after a
+failure, segments must end where they ended in the earlier run. `stage.py` has the details.
+
+- Results stay pickled until the caller reads them.
+- If the caller drops the iterator without reading from it, all calls still run.
+- If the caller has begun to read and then closes the iterator, the remaining calls are cancelled.
+  The same happens when the garbage collector closes it.
 """
 
 from __future__ import annotations
@@ -30,42 +36,53 @@ from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 SEGMENT_TASKS_MAX = 16_384
-"""Tasks in a segment whose arguments take almost no bytes."""
+"""The largest number of tasks in a segment. It matters when arguments take very few bytes."""
 STALL_S = 0.1
-"""In a replay, an incomplete segment is sent after so long: somebody may wait for its results."""
+"""In a replay, an incomplete segment is sent if no item was added for this long. The input may be
+waiting for that segment's results.
+"""
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
-"""Results that may live as long as their segment. Others are freed when the reader drops them."""
+"""The types of results that may stay in memory until their whole segment has been read. Results of
+other types are released one by one, so that they are freed when the caller drops them.
+"""
 PAGE_BYTES = 512 << 10
-"""A page of small segments is sent when it has grown to this, well under wire.INLINE_BYTES_MAX."""
+"""The size at which a page of small segments is sent. It is well below `wire.INLINE_BYTES_MAX`, so
+that the page fits into one message.
+"""
 
 
 class Results(chain[Any]):
-    """What the caller iterates: C code, so that tracebacks lead straight to the task."""
+    """The iterator that `grid.map` returns.
+
+    It is an `itertools.chain`, which is written in C and so adds no frame to a task's traceback.
+    """
 
     batches: Generator[Iterable[Any], None, None]
 
     def close(self) -> None:
-        """Give up what is left."""
+        """Cancel the remaining calls, if reading has begun."""
         self.batches.close()
 
 
 class Arrived(NamedTuple):
-    """Results of tasks [lo, lo + tasks), or the error of task `lo`."""
+    """The pickled results of the tasks [lo, lo + tasks), or the error of the task `lo`."""
 
     lo: int
     tasks: int
     body: bytes | bytearray = b""
     path: str = ""
-    """The file that holds the segment in place of `body`."""
+    """The file that holds the results, if they are not in `body`."""
     size: int = 0
-    """Bytes for which the peer gets credit."""
+    """The number of bytes to report to the peer as read, for flow control."""
     skip: int = 0
-    """Values of the segment before that of task `lo`."""
+    """The number of values at the start of the data that belong to tasks before `lo`."""
     error: Outcome | None = None
 
 
 class MapStage(Stage):
-    """One call of map: fed by `feed.py`, read by the generator that `results` returns."""
+    """The tasks of one call of `map`. `feed.py` adds the items, and `results` yields the
+    results.
+    """
 
     def __init__(
         self,
@@ -81,29 +98,38 @@ class MapStage(Stage):
         self._call = next(folder.calls)
         self._ready: deque[Arrived] = deque()
         self.input_error: BaseException | None = None
-        """What the iterable or pickling an item raised; it comes after the last result."""
+        """The error to raise after the last result. It comes from the iterable, from pickling an
+        item, or from the failure or cancellation of the whole stage.
+        """
         self.waits_for_input = False
-        """Whether an iterator is being read, which may take its time for the next item."""
+        """True while the feeder reads from an iterator, which may block before its next item."""
         self.delivered = 0
-        """How many results were read."""
+        """The number of results that the caller has taken."""
         self.run: list[Any] = []
-        """Numbers that the feeder took from the iterator, until `take_run` pickles them."""
+        """The numbers that the feeder has taken from the iterator and `take_run` has yet to
+        pickle.
+        """
         self._return_exceptions = return_exceptions
         self._absorbing = False
+        """True once `absorb` was called. Results are then kept without flow control."""
         self._discarding = False
+        """True once `finish` was called for an unread map. Results are then dropped as they
+        arrive.
+        """
         self._unwanted = False
+        """True once the caller has closed the iterator. The next `flush` cancels the stage."""
         self._failed = 0
         self._has_files = False
         self._files_arrived = False
-        """The files that came with the results are in place, but the results are unread."""
+        """True if `absorb` has already written the files that came with the results."""
         self._lost: GridError | None = None
-        """Why files that came with unread results are not in place."""
+        """The error that occurred while the files of unread results were being written, if any."""
         self._first_failure: Outcome | None = None
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
         self._seen = (-1, 0.0)
-        """In a replay: how many tasks there were at the last flush, and since when."""
+        """In a replay, the number of tasks at the last flush, and the time when it last changed."""
         if session.callers is not None:
             session.callers.note(self.number)
         session.flusher.start()
@@ -112,11 +138,15 @@ class MapStage(Stage):
 
     @property
     def full(self) -> bool:
-        """Whether the item just added ended a segment."""
+        """True if the current segment is empty, which means that the last item completed a
+        segment.
+        """
         return not self._writer.count
 
     def add(self, item: Any) -> None:
-        """Freeze and add one item; send full segments in time. Raises what pickling raised."""
+        """Pickle and add one item, and send a page if one is due. Pickling errors are
+        propagated.
+        """
         with self._lock:
             writer, cuts = self._writer, self._cuts
             before = writer.size
@@ -124,7 +154,8 @@ class MapStage(Stage):
             self.sent += 1
             if not cuts:
                 full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
-            else:  # where an earlier run cut, or sooner if the segment grows large
+            # Cut where the earlier run did, or sooner if the segment grows too large.
+            else:
                 full = writer.count >= cuts[0] or writer.size >= min(
                     2 * SEGMENT_BYTES, before + SEGMENT_BYTES
                 )
@@ -134,13 +165,16 @@ class MapStage(Stage):
 
     @property
     def recorded(self) -> int:
-        """How many tasks the segment lacks to be as in an earlier run; 0: that is unknown."""
+        """The number of tasks that the current segment needs to match an earlier run. 0 if
+        unknown.
+        """
         with self._lock:
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
 
     def add_batch(self, items: Sequence[Any], is_last: bool) -> int:
-        """Add a segment of items that can't change; return its bytes. The last one goes with
-        `closed`.
+        """Add `items` as a segment of their own, and return its size in bytes.
+
+        If `is_last` is true, the segment is left for `closed` to send with the final page.
         """
         with self._lock:
             if self._writer.count:
@@ -154,7 +188,7 @@ class MapStage(Stage):
         return size
 
     def take_run(self) -> None:
-        """Pickle the numbers gathered in `run`."""
+        """Move the numbers in `run` into segments."""
         with self._lock:
             left = len(self.run)
             while left and not self.over:
@@ -174,7 +208,11 @@ class MapStage(Stage):
                     self._cut()
 
     def send_soon(self) -> None:
-        """Send the page if it is large, late, or still shares memory with the caller's objects."""
+        """Send the page if it is large or overdue.
+
+        A page is also sent if it refers to the memory of the caller's objects, such as large
+        arrays, because the caller may change them.
+        """
         with self._lock:
             if self.over or not (self._segments or self._writer.count):
                 return
@@ -234,7 +272,7 @@ class MapStage(Stage):
             self.session.requests.unlink(arrived.path)
 
     def _drop_all(self) -> int:
-        """Drop what was not read; return how many bytes that were."""
+        """Drop all unread results, and return their size in bytes."""
         size = sum(arrived.size for arrived in self._ready)
         while self._ready:
             self._drop(self._ready.popleft())
@@ -268,7 +306,7 @@ class MapStage(Stage):
         self.session.stages.remove(self)
 
     def closed(self, error: BaseException | None) -> None:
-        """The input has ended; `error`: because it raised."""
+        """Send the final page, because the input has ended. `error` is its exception, if any."""
         with self._lock:
             if self.over:
                 return
@@ -284,17 +322,23 @@ class MapStage(Stage):
 
     @property
     def unread(self) -> bool:
-        """Whether results are to come, or wait for their reader."""
+        """True if more results will arrive, or if results have arrived that the caller may still
+        read.
+        """
         return not self.over or (bool(self._ready) and not self._unwanted)
 
     def results(self, deadline: float | None = None) -> Results:
-        """Return what the caller iterates; TimeoutError comes at the `deadline` (monotonic)."""
+        """Return the iterator of the results.
+
+        It raises TimeoutError if it is still waiting for a result at the monotonic time `deadline`.
+        """
         batches = self._batches(deadline)
         results: Any = Results.from_iterable(batches)
         results.batches = batches
         return results  # type: ignore[no-any-return]
 
     def _batches(self, deadline: float | None) -> Generator[Iterable[Any], None, None]:
+        """Yield one iterable for each batch of results. `Results` chains them together."""
         self.reading = True
         try:
             while True:
@@ -309,6 +353,8 @@ class MapStage(Stage):
                         yield (error,)
                         continue
                     self.cancel("an error was raised and the rest is not wanted")
+                    # The error is raised when `Results` iterates over this batch, so the traceback
+                    # doesn't include this generator.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
                     return
                 lo, skip = arrived.lo, arrived.skip
@@ -327,8 +373,8 @@ class MapStage(Stage):
             if self.input_error is not None:
                 yield map(exceptions.throw, (exceptions.adopt(self.input_error),))
         except GeneratorExit:
-            # The garbage collector may have closed it, in the middle of anything: the flusher's
-            # thread cancels the rest.
+            # The garbage collector can close this generator at any point, even while this thread
+            # holds a lock. We therefore leave the cancellation to the flusher's thread.
             self._unwanted = True
             self.session.flusher.soon(self)
             raise
@@ -337,8 +383,9 @@ class MapStage(Stage):
             raise
 
     def _take(self, deadline: float | None) -> Arrived | None:
-        """Wait for what is to be read next; None at the end."""
-        ready = self._ready  # in the order in which the reader wants them: the peer sees to that
+        """Wait for the next batch of results and return it. Return None if there are no more."""
+        # The peer sends the results in the order in which the caller should get them.
+        ready = self._ready
         if not ready:
             left_s = None if deadline is None else deadline - time.monotonic()
             if not self.session.wait(self.changed, lambda: ready or self.over, left_s):
@@ -356,7 +403,7 @@ class MapStage(Stage):
     def _with_files(
         self, values: Sequence[Any], files: dict[int, list[changes.Change]], skip: int, lo: int
     ) -> Iterable[Any]:
-        """Yield each result after its files are in place and its task's prints are shown."""
+        """Yield each result after writing the files and the printed text of its task."""
         for offset, value in enumerate(values):
             if offset + skip in files:
                 task_output.arrive(files[offset + skip], (self._call, lo + offset))
@@ -364,12 +411,14 @@ class MapStage(Stage):
             yield value
 
     def _hand_over(self, arrived: Arrived) -> None:
-        """Put the files of these tasks in place and write what the tasks printed."""
+        """Write the files and the printed text of the tasks in `arrived`."""
         for key in self._arrive_files(arrived):
             task_output.show(key)
 
     def _arrive_files(self, arrived: Arrived) -> list[changes.Key]:
-        """Put the files of these tasks in place; return the tasks that had any."""
+        """Write the files of the tasks in `arrived`. Return the keys of tasks with files or
+        text.
+        """
         if self._files_arrived:
             return []
         data = serialize.map_file(arrived.path) if arrived.path else arrived.body
@@ -389,7 +438,8 @@ class MapStage(Stage):
         if self.waits_for_input and not self.over:
             self.session.flusher.soon(self)
             if time.monotonic() - self._flushed_at < 2 * FLUSH_S:
-                return  # few large pages cost less than many small ones
+                # Wait for more items, because a few large pages cost less than many small ones.
+                return
         if self.run:
             self.take_run()
         if not self._cuts:
@@ -398,7 +448,9 @@ class MapStage(Stage):
             self._flush_recorded()
 
     def _flush_recorded(self) -> None:
-        """In a replay: send complete segments, and an incomplete one if the input stalls."""
+        """Flush during a replay: send complete segments, and an incomplete one if the input
+        stalls.
+        """
         with self._lock:
             if self.held or self.over or self.total is not None:
                 return
@@ -419,7 +471,9 @@ class MapStage(Stage):
             self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
     def absorb(self) -> None:
-        """Wait until the stage is over, keeping what arrives for a later reader."""
+        """Wait for all tasks and write their files and printed text, but keep the results for
+        later.
+        """
         with self.changed:
             self._absorbing = True
             size = sum(arrived.size for arrived in self._ready)
@@ -445,4 +499,5 @@ class MapStage(Stage):
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
             )
             report_unread(self._failed, self.name, first)
-            self._failed, self.input_error = 0, None  # `finish` may be called again
+            # `finish` may be called again, and must not report the errors twice.
+            self._failed, self.input_error = 0, None

@@ -1,9 +1,13 @@
-"""`as_completed` and `wait` of concurrent.futures for a driver, in the order of completion.
+"""Repeatable versions of `concurrent.futures.wait` and `as_completed` for a job's script.
 
-The standard ones return futures that are done already in the order of their addresses, and as many
-as happen to be done. A script that runs again gets the recorded results in the same order, but
-sooner, and must do the same with them. So this `as_completed` begins with the futures that were
-done first, and `wait` with FIRST_COMPLETED returns one future only.
+If the machine that runs a script fails, another machine runs the script again and gives it the
+recorded results. They arrive in the original order, but much sooner. The script must still make the
+same calls as before, or the recorded results won't match.
+
+The standard functions would break that. They return finished futures in the order of their memory
+addresses, and `wait` returns as many futures as happen to be done. `install` therefore replaces
+them in the script's process. Our `as_completed` yields futures strictly in the order of completion.
+Our `wait` with FIRST_COMPLETED returns only the future that completed first.
 """
 
 from __future__ import annotations
@@ -19,17 +23,20 @@ from grid.api import patches
 from grid.api.stages.futures import OrderedFuture
 from grid.api.stages.submit_stage import GridFuture
 
-_base: Any = _standard  # what as_completed is made of has no public name
+# We need private helpers of this module, which the type stubs don't declare.
+_base: Any = _standard
 
 WINDOW_MAX = 1024
-"""With more futures, `wait` returns all that are done: one by one, it would take quadratic time."""
+"""With more futures than this, `wait` returns all finished ones. A loop that got them one at a time
+would take quadratic time.
+"""
 
 _standard_wait = concurrent.futures.wait
 _standard_as_completed = concurrent.futures.as_completed
 
 
 def install() -> None:
-    """Put them in place of the standard ones."""
+    """Replace the two standard functions in this process."""
     patches.replace("concurrent.futures.wait", lambda _: wait)
     patches.replace("concurrent.futures.as_completed", lambda _: as_completed)
 
@@ -44,7 +51,11 @@ def wait(
     timeout: float | None = None,
     return_when: str = concurrent.futures.ALL_COMPLETED,
 ) -> Any:
-    """As concurrent.futures.wait; FIRST_COMPLETED returns only the future that was done first."""
+    """Wait like `concurrent.futures.wait`, but return only one future for FIRST_COMPLETED.
+
+    The standard behaviour applies if any future is not the grid's, or if there are more than
+    `WINDOW_MAX`.
+    """
     futures = set(fs)
     result = _standard_wait(futures, timeout, return_when)
     if (
@@ -59,14 +70,18 @@ def wait(
 
 
 def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[Any]:
-    """As concurrent.futures.as_completed; the grid's futures come in the order of completion."""
+    """Yield futures like `concurrent.futures.as_completed`, strictly in the order of completion.
+
+    The standard function is used if any future is not the grid's, or has `waits_in_session` set.
+    """
     futures = set(fs)
     if not all(
         isinstance(future, GridFuture) and not future.waits_in_session for future in futures
     ):
         return _standard_as_completed(futures, timeout)
     done = _Waiter()
-    with _base._AcquireFutures(futures):  # none of them ends meanwhile
+    # Holding the locks of all futures keeps them from completing during this loop.
+    with _base._AcquireFutures(futures):
         for future in sorted(futures, key=_settled):
             if future.done():
                 done.put(future)
@@ -76,9 +91,7 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
 
 
 class _Waiter(queue.SimpleQueue[Any]):
-    """A queue that futures put themselves into when they are done (see
-    concurrent.futures._base).
-    """
+    """A queue of finished futures, with the interface of a waiter in `concurrent.futures._base`."""
 
     add_result = add_exception = add_cancelled = queue.SimpleQueue.put
 
@@ -94,4 +107,5 @@ def _taken(done: queue.SimpleQueue[Any], total: int, timeout: float | None) -> I
             ]
         except queue.Empty:
             raise TimeoutError(f"{left} (of {total}) futures unfinished") from None
-        yield found.pop()  # nothing here keeps it alive
+        # Popping the future from a list leaves no reference to it in this suspended generator.
+        yield found.pop()

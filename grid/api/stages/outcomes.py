@@ -1,7 +1,11 @@
-"""The outcomes of calls, in the form in which the reader files them: still pickled.
+"""Holds the results and errors of calls in pickled form until the caller asks for them.
 
-Unpickling runs the user's code. It may import a module that another thread is importing, or fetch
-a stored object from the peer, so it is left to the thread that asks for the result.
+One thread, the reader, receives all results from the grid, so it must never block. Unpickling runs
+the user's code and can block: it may import a module that another thread is importing, or fetch a
+stored object. The reader therefore only wraps the bytes in an `Outcome`. The thread that wants the
+result calls `Outcome.load`.
+
+Results arrive in segments. A segment holds the pickled results of consecutive tasks.
 """
 
 from __future__ import annotations
@@ -18,34 +22,40 @@ from grid.api.pickling import serialize
 from grid.ipc import wire
 
 MAPPED_FILES_MAX = 128
-"""Results that are memory maps at a time. Each holds a file descriptor, of which a process may have
-as few as 256, so further results are read into memory."""
+"""The largest number of result files that are memory-mapped at a time. Each map holds a file
+descriptor, and a process may be limited to 256, so further results are read into memory.
+"""
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
 
 class Outcome:
-    """A value or an error that needs no unpickling. The subclasses are those that do."""
+    """The value or the error of a call. The subclasses unpickle theirs on first use."""
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
         self.lock = threading.RLock()
-        """Callers of `load` and `release` hold this, so that everything is unpickled once."""
+        """The lock that callers of `load` and `release` hold, so that nothing is unpickled
+        twice.
+        """
         self.failed = error is not None
         self._value = value
         self._error = error
 
     def load(self, index: int) -> tuple[Any, BaseException | None]:
-        """Return the value and the error of the task with this index. One of the two is None."""
+        """Return the pair (value, None) or (None, error) for the task with this index."""
         return self._value, self._error
 
     def release(self, index: int) -> None:
-        """Forget the task's value, which its future has taken over."""
+        """Drop the reference to a task's value, after its future has taken the value."""
 
 
 CANCELLED = Outcome()
 
 
 class Failure(Outcome):
-    """The error of one task: its own exception if that can be unpickled, else one of ours."""
+    """The error of one task.
+
+    It loads as the task's own exception if that can be unpickled, and as a TaskError otherwise.
+    """
 
     def __init__(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         super().__init__()
@@ -60,7 +70,9 @@ class Failure(Outcome):
 
 
 class Values(Outcome):
-    """The values of tasks [lo, hi), which follow the first `skip` values of a result segment."""
+    """The results of the tasks [lo, hi). They follow the first `skip` values in the segment
+    `data`.
+    """
 
     def __init__(self, data: wire.Buffer, skip: int, lo: int, hi: int) -> None:
         super().__init__()
@@ -80,7 +92,8 @@ class Values(Outcome):
                     )
                 )
                 self._data = b""
-            except Exception:  # One value can't be unpickled, and the others must not suffer.
+            # Load the values one by one instead, so that only the faulty value's future fails.
+            except Exception:
                 self._singly = True
         if self._values is not None:
             return self._values[index - self._lo], None
@@ -104,7 +117,8 @@ def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseExcepti
             or error.__context__ is not None
             or error.__suppress_context__
         ):
-            return error  # It says itself what led to it.
+            # The exception has its own chain of causes, which we must not overwrite.
+            return error
     else:
         text = failure.message
         if failure.kind == "raised":
@@ -116,7 +130,10 @@ def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseExcepti
 
 
 def open_results(requests: Requests, body: bytes | bytearray, path: str) -> wire.Buffer:
-    """Return the bytes of a result segment. If it is a file, remove that. Raises OSError."""
+    """Return the bytes of a segment of results, which is in `body` or else in the file `path`.
+
+    The file is removed afterwards. Raises OSError if it can't be read.
+    """
     if not path:
         return body
     data: wire.Buffer

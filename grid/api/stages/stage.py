@@ -1,14 +1,22 @@
-"""What both kinds of stages share: calls become segments, segments are sent in pages.
+"""The base class of stages, which batches the arguments of calls and sends them to the peer.
 
-Rules this file keeps:
+A stage holds the calls of one `map` (`map_stage.py`), or the submitted calls of one function
+(`submit_stage.py`). It lives in the calling process, and the peer is the grid's daemon on this
+machine. The pickled arguments of consecutive tasks are collected in a segment. To cut a segment
+means to end it and begin the next. One or more segments are sent in one message, called a page.
 
-- pages of a stage are consecutive and sent under its lock; a segment ends at SEGMENT_BYTES or after
-  one item, but a replayed map is cut where an earlier run cut it, as long as there is a record;
-- the first task of a stage is sent at once, later ones together, none later than flusher.FLUSH_S;
-- a stage has two locks. `_lock` guards sending. A map's items are pickled under it, which runs the
-  user's code, so it is reentrant and the reader never takes a map's. `changed` guards what has
-  arrived and is held only for moments. Whoever needs both takes `_lock` first;
-- results are kept as bytes until they are read; then the peer may send as many more.
+- Pages must arrive in the order of their tasks, so they are sent under the stage's lock.
+- A segment is cut once it reaches `SEGMENT_BYTES`, but never within a task's arguments. The
+  exception is a replay, in which the script is run again after a failure. Recorded results are
+  found by the bytes of their segment, so a map is then cut where the earlier run cut it.
+- The first task is sent at once. Later tasks are buffered for up to `flusher.FLUSH_S`.
+- Results stay pickled until the caller reads them. For flow control, the stage reports how many
+  bytes were read. This credit allows the peer to send as many more.
+
+A stage has two main locks. `_lock` guards sending. A map's items are pickled under it, which runs
+the user's code. It is therefore reentrant, and the thread that reads the peer's messages never
+takes the `_lock` of a map. `changed` guards the received results and is held only briefly. A thread
+that needs both locks takes `_lock` first.
 """
 
 from __future__ import annotations
@@ -29,15 +37,19 @@ from grid.api.session.session import Session
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
-"""Told with one page: under half a megabyte of its header. Further tasks run anywhere."""
+"""The largest number of hints in one page that say which stored data a task reads. The limit keeps
+them under half a megabyte. Tasks without a hint may be placed on any machine.
+"""
 SEGMENT_BYTES = 64 << 10
-"""A segment is the least that another peer fetches."""
+"""The size at which a segment is cut. Other peers can only fetch whole segments."""
 CREDIT_BYTES = 128 << 10
-"""How many bytes are read before the peer is told; it sends several times as many ahead."""
+"""The number of result bytes that are read before credit is sent. The peer sends several times this
+amount in advance.
+"""
 
 
 class Stage(open_stages.Stage):
-    """What both kinds of stages share. `total` is None while more calls may come."""
+    """The sending side of a stage, which `MapStage` and `SubmitStage` share."""
 
     def __init__(
         self,
@@ -49,15 +61,25 @@ class Stage(open_stages.Stage):
         options: wire.Options,
         kind: int,
     ) -> None:
-        """`given`: collections of the arguments, as far as they are known."""
+        """Send `function` to the peer and announce the stage.
+
+        `given` holds collections of the arguments, as far as they are known. `ordered` asks for
+        results in the order of the tasks. `kind` is a constant of `segment_format` that says how
+        the arguments are packed.
+        """
         fn, self._function_refs, script = session.functions.define(function, given)
         self.session = session
         self.name = name
         self.sent = 0
-        """How many tasks were added; `_flushed` of them were sent."""
+        """The number of tasks that were added, including buffered ones. `_flushed` counts the tasks
+        that have really been sent.
+        """
         self.total: int | None = None
+        """The final number of tasks, or None while more tasks may be added."""
         self.held = False
+        """True while the peer has asked for a pause in sending."""
         self.over = False
+        """True once the stage has finished, failed or been cancelled."""
         self._kind = kind
         self._table = ClassTable(script)
         self._lock = RLock()
@@ -70,18 +92,18 @@ class Stage(open_stages.Stage):
         self._flushed_at = 0.0
         self._settled = 0
         self._credit = 0
-        # its own: a caller that submits would be held up for each result
+        # Credit has its own lock. With `_lock`, every result would delay a thread that submits.
         self._credit_lock = RLock()
         self._cuts: deque[int] = deque()
-        """How many tasks the next segments lack to be as in an earlier run, as far as that is
-        known.
+        """In a replay, the number of tasks that each upcoming segment needs to match the earlier
+        run. It is empty if there is no record.
         """
         self.number = session.open_stage(self, fn, name, ordered, options, kind)
 
     # ---- sending (under the lock) ----------------------------------------------------------------
 
     def _cut(self) -> None:
-        """Close the segment being written."""
+        """End the current segment, unless it is empty, and queue it for the next page."""
         writer = self._writer
         if writer.count:
             parts, length = writer.finish()
@@ -97,11 +119,16 @@ class Stage(open_stages.Stage):
             cuts, count = self._cuts, writer.count
             while cuts and count >= cuts[0]:
                 count -= cuts.popleft()
-            if cuts:  # it was cut too early, for the input paused
+            # This segment is shorter than the recorded one, so the next segment takes the rest.
+            if cuts:
                 cuts[0] -= count
 
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
-        """Send the segments as one page; `final` closes the stage, `cut` adds an unfinished one."""
+        """Send the queued segments as one page. If `final` is true, no more tasks will follow.
+
+        The current segment is cut and included, unless `cut` is false and a replay needs the
+        segment to grow to its recorded size.
+        """
         if cut or not self._cuts:
             self._cut()
         segments = self._segments
@@ -125,7 +152,7 @@ class Stage(open_stages.Stage):
             shared = bool(path)
             try:
                 path = path or self.session.requests.spool(parts)
-            # Pages are consecutive, so the stage can't go on without this one.
+            # Pages must be consecutive, so the stage can't continue without this one.
             except GridError as error:
                 self.fail(error)
                 self.session.stages.remove(self)
@@ -143,7 +170,7 @@ class Stage(open_stages.Stage):
             self.total = self._flushed
 
     def flush(self) -> None:
-        """Send what waits, unless the peer says hold."""
+        """Send the buffered calls, unless the peer has asked for a pause."""
         if self._writer.count or self._segments:
             with self._lock:
                 if not self.held and not self.over and self.total is None:
@@ -152,7 +179,9 @@ class Stage(open_stages.Stage):
     # ---- what arrives ----------------------------------------------------------------------------
 
     def on_throttle(self, hold: bool) -> None:
-        """The peer wants no pages for now, or wants them again."""
+        """Stop sending pages if `hold` is true, and resume if it is false, as the peer has
+        asked.
+        """
         with self.changed:
             self.held = hold
             self.changed.notify_all()
@@ -160,6 +189,7 @@ class Stage(open_stages.Stage):
             self.session.flusher.soon(self)
 
     def _give_credit(self, size: int) -> None:
+        """Count `size` bytes of results as read, and report them once they reach `CREDIT_BYTES`."""
         with self._credit_lock:
             self._credit += size
             if self._credit < CREDIT_BYTES or self.session.error is not None:

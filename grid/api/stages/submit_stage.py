@@ -1,14 +1,18 @@
-"""Calls that are submitted one by one: their stage and their futures.
+"""The stage that sends the calls of `grid.submit` to the peer, and the futures of those calls.
 
-Rules this file keeps:
+A `SubmitStage` holds the submitted calls of one function; `grid.api.calls` chooses the stage for
+each call. The peer is the grid's daemon on this machine. The reader is the thread that receives its
+messages, and to settle a future means to mark it as done.
 
-- the first call of a burst is sent at once by the calling thread, later ones travel together;
-- a call's arguments are frozen before `submit` returns;
-- the stage's lock is never held while the user's code runs or futures are settled, so the reader
-  may take it;
-- a future stays in the stage until `Callbacks` has it, so the script's end overlooks none;
-- where there is no reader thread, whoever waits on a future reads the channel meanwhile, be it in
-  `result`, `concurrent.futures.wait` or `as_completed`.
+- The calling thread sends an isolated call at once. Calls that follow in quick succession are
+  buffered and sent together, in a message called a page.
+- The arguments are copied before `submit` returns, so the caller may change them afterwards.
+- The stage's lock is never held while the user's code runs or futures are settled. The reader may
+  therefore take it.
+- A future is removed from its stage only after it was passed to `Callbacks`. An exiting script
+  waits for both, so it can't miss a future.
+- A worker may have no reader thread. A thread that waits for a future then reads the peer's
+  messages itself, whether it waits in `result`, `concurrent.futures.wait` or `as_completed`.
 """
 
 from __future__ import annotations
@@ -34,11 +38,13 @@ from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 PENDING_BYTES_MAX = 64 << 20
-"""How much may be held back when the peer wants no more for now; then `submit` waits."""
+"""The number of bytes that are buffered while the peer has asked for a pause. Beyond this, `submit`
+blocks.
+"""
 
 
 class SubmitStage(Stage):
-    """Calls of one function that were submitted one by one."""
+    """The calls of one function that were submitted one by one."""
 
     def __init__(
         self,
@@ -48,7 +54,9 @@ class SubmitStage(Stage):
         name: str,
         options: wire.Options,
     ) -> None:
-        """`args`: all arguments of the first call."""
+        """Open a stage for `function`. `args` holds the values of all arguments of the first
+        call.
+        """
         self._futures: dict[int, GridFuture] = {}
         super().__init__(
             session,
@@ -65,16 +73,19 @@ class SubmitStage(Stage):
 
     @property
     def idle(self) -> bool:
-        """Whether all its calls are done."""
+        """True if all calls so far are done."""
         return not self._futures
 
     def classes_changed(self) -> bool:
-        """Whether a class of earlier arguments has changed: later calls need another stage."""
+        """Return whether the class of an earlier argument has changed, which requires a new
+        stage.
+        """
         return self._table.changed()
 
     def submit(self, future: GridFuture, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
-        """Freeze the arguments and send the future's call soon. Return False if the stage is
-        closed.
+        """Copy the arguments, and send or buffer the call that belongs to `future`.
+
+        Return False if the stage is closed. Raises GridError if the session has failed.
         """
         if self.session.callers is not None:
             self.session.callers.note(self.number)
@@ -140,7 +151,7 @@ class SubmitStage(Stage):
         self._complete(range(lo, hi), CANCELLED)
 
     def _arrive_files(self, lo: int, hi: int, data: wire.Buffer, skip: int) -> Outcome | None:
-        """Put the files of tasks [lo, hi) in place. If that fails, return the error for their
+        """Write the files of the tasks [lo, hi). If that fails, return the error for their
         futures.
         """
         try:
@@ -171,7 +182,7 @@ class SubmitStage(Stage):
             self.changed.notify_all()
 
     def cancel_one(self, index: int) -> None:
-        """Nobody wants this call any more."""
+        """Ask the peer to cancel the task with this index, unless the task is done."""
         if self._futures.pop(index, None) is None or self.session.error is not None:
             return
         with contextlib.suppress(GridError):
@@ -195,7 +206,7 @@ class SubmitStage(Stage):
         self._complete(list(self._futures), outcome)
 
     def close(self) -> None:
-        """No more calls come; those under way go on."""
+        """Accept no more calls. Calls that were already submitted still run."""
         with self._lock:
             if self.total is None and not self.over:
                 self._send_page(final=True)
@@ -208,7 +219,7 @@ class SubmitStage(Stage):
 
     def _wait_for_calls(self) -> None:
         self.flush()
-        # The peer wants no pages for now.
+        # Calls remain buffered if the peer has asked for a pause.
         while (self._writer.count or self._segments) and not self.over:
             self.session.wait(self.changed, lambda: not self.held or self.over)
             self.flush()
@@ -216,15 +227,21 @@ class SubmitStage(Stage):
 
 
 class GridFuture(OrderedFuture):
-    """The future of one call. It is pending until it is done: nobody here knows whether it runs."""
+    """The future of one submitted call.
+
+    It never enters the state "running", because this process is not notified when a task starts.
+    """
 
     stage: SubmitStage | None = None
-    """The stage of its call, once that is made."""
+    """The stage of the call, or None until the call has been added to one."""
     more_follow = False
-    """True if its caller makes further calls at once, and then flushes them all together."""
+    """True if the caller is about to make further calls and will flush them all itself."""
     waits_in_session = False
-    """True if its waiters must go through `Session.wait`, because it might never be settled if
-    they only slept: there is no reader thread, or the callback thread itself has made it."""
+    """True if threads must wait for this future through `Session.wait`.
+
+    A thread that just slept might never be woken. That is the case if there may be no reader
+    thread, or if a callback created the future and so may block the callback thread.
+    """
 
     def __init__(self, session: Session) -> None:
         super().__init__()
@@ -238,36 +255,40 @@ class GridFuture(OrderedFuture):
         return hash((self.stage.number, self.index))
 
     def result(self, timeout: float | None = None) -> Any:
-        """As concurrent.futures.Future.result."""
+        """Wait for the call and return its result, like `concurrent.futures.Future.result`."""
         error = self.exception(timeout)
         if error is None:
             return self._result
         try:
             exceptions.throw(exceptions.adopt(error))
         finally:
-            del self, error  # the error's traceback holds this frame
+            # The error's traceback refers to this frame, so these variables would form a cycle.
+            del self, error
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
-        """As concurrent.futures.Future.exception."""
+        """Send the call if it is buffered, wait for it, and return its exception or None."""
         if self.settled < 0:
             if self.stage is not None:
-                with contextlib.suppress(GridError):  # The session then fails this future, too.
+                # If sending fails, the session sets the error on this future too.
+                with contextlib.suppress(GridError):
                     self.stage.flush()
             self._session.wait(self._condition, self.is_settled, timeout)
         return super().exception(0)
 
     def done(self) -> bool:
-        """As concurrent.futures.Future.done."""
+        """Return whether the call has finished or was cancelled."""
         return self.settled >= 0 or (self.waits_in_session and self._session.poll(self.is_settled))
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[Any]], object]) -> None:
-        """As concurrent.futures.Future.add_done_callback."""
+        """Have `fn` called with this future when it is done, starting the callback thread if
+        needed.
+        """
         if self.waits_in_session and self.settled < 0:
             self._session.start_threads()
         super().add_done_callback(fn)
 
     def cancel(self) -> bool:
-        """Cancel the call, also when it runs already; False if it is done."""
+        """Cancel the call, even if it is running. Return False if it has already finished."""
         self.settle(CANCELLED)
         if not self.cancelled():
             return False
@@ -278,7 +299,11 @@ class GridFuture(OrderedFuture):
 
 
 class _Waiters(list[Any]):
-    """The waiters of a future (see concurrent.futures._base), made to wait through the session."""
+    """A future's list of waiters, which makes each waiter block through the session.
+
+    `concurrent.futures.wait` and `as_completed` append a waiter to this list and then sleep on the
+    waiter's event. We replace that event with a `_SessionEvent`.
+    """
 
     def __init__(self, session: Session) -> None:
         super().__init__()
@@ -291,7 +316,7 @@ class _Waiters(list[Any]):
 
 
 class _SessionEvent(threading.Event):
-    """An event whose waiter sends the calls that are held back, and waits through the session."""
+    """An event whose `wait` first sends all buffered calls, and then blocks in `Session.wait`."""
 
     def __init__(self, session: Session) -> None:
         super().__init__()
@@ -303,8 +328,9 @@ class _SessionEvent(threading.Event):
 
 
 def flush_all(session: Session) -> None:
-    """Send all submitted calls that are held back to travel together."""
+    """Send the buffered calls of all of the session's `SubmitStage` objects."""
     for stage in session.stages.all():
         if isinstance(stage, SubmitStage):
-            with contextlib.suppress(GridError):  # The session then fails their futures.
+            # If sending fails, the session sets the error on the futures.
+            with contextlib.suppress(GridError):
                 stage.flush()
