@@ -153,9 +153,8 @@ def state_of(path: str) -> State | None:
         return None
     if stat.S_ISDIR(found.st_mode):
         return State(found.st_mode)
-    if (
-        stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
-    ) or stat.S_ISLNK(found.st_mode):
+    is_file = stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
+    if is_file or stat.S_ISLNK(found.st_mode):
         return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino)
     return None
 
@@ -325,10 +324,8 @@ def _links_out(root: str, name: str) -> bool:
     # Resolving a whole path costs more than writing a small file.
     if not is_behind_link(root, name):
         return False
-    parent, home = (
-        os.path.realpath(os.path.dirname(os.path.join(root, name))),
-        os.path.realpath(root),
-    )
+    parent = os.path.realpath(os.path.dirname(os.path.join(root, name)))
+    home = os.path.realpath(root)
     return parent != home and not parent.startswith(home + os.sep)
 
 
@@ -362,9 +359,8 @@ def make(root: str, change: Change) -> None:
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)
-        with open(
-            os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
-        ) as file:
+        descriptor = os.open(path, _FLAGS[change.kind] | os.O_CREAT | os.O_CLOEXEC, 0o666)
+        with open(descriptor, "wb") as file:
             file.write(change.data)
             if change.kind == EDIT:
                 file.truncate()

@@ -173,9 +173,9 @@ class Folder:
         times: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
-            if state is None or (
-                stored and old is None and stored.get(os.path.realpath(path)) == state
-            ):
+            if state is None:
+                continue
+            if stored and old is None and stored.get(os.path.realpath(path)) == state:
                 continue
             if old is not None and replaces_folder(old, state):
                 old = None
@@ -504,9 +504,8 @@ def report_removed(beside: str) -> None:
     """
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
-        more = (
-            f" and {len(names) - REMOVED_SHOWN_MAX} more" if len(names) > REMOVED_SHOWN_MAX else ""
-        )
+        unlisted = len(names) - REMOVED_SHOWN_MAX
+        more = f" and {unlisted} more" if unlisted > 0 else ""
         shown = ", ".join(names[:REMOVED_SHOWN_MAX])
         print(
             f"grid: the script removed {shown}{more}: a job removes nothing where it was submitted",

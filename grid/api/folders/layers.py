@@ -150,10 +150,8 @@ class LayerBuilder:
         held = open_inodes(self._copy.root)
         shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}
         self._shared = tuple(shared.values())
-        events, self._copy.since_call = (
-            {**dict.fromkeys(self._shared, 0), **self._copy.since_call},
-            {},
-        )
+        events = {**dict.fromkeys(self._shared, 0), **self._copy.since_call}
+        self._copy.since_call = {}
         if events == {}:
             return []
         held = {inode: name for inode, name in held.items() if inode not in shared}

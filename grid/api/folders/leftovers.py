@@ -152,10 +152,11 @@ class Leftovers:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
             if version.number >= copy.version.number:
-                if version.held or (version.changed_ns, version.checksum) != (
-                    copy.version.changed_ns,
-                    copy.version.checksum,
-                ):
+                is_modified = (
+                    version.changed_ns != copy.version.changed_ns
+                    or version.checksum != copy.version.checksum
+                )
+                if version.held or is_modified:
                     copy.call, copy.removed = call, False
                 copy.version = version
             if version.base == copy.version.base and version.size >= 0:
@@ -313,9 +314,8 @@ class Leftovers:
             paths = found.get(name, [])
             if paths:
                 several.add(name)
-            if (not copy.held or copy.version.size in map(os.path.getsize, paths)) and any(
-                map(copy.begins, paths)
-            ):
+            may_be_redundant = not copy.held or copy.version.size in map(os.path.getsize, paths)
+            if may_be_redundant and any(map(copy.begins, paths)):
                 # The copy is a duplicate, or the partial output of an interrupted run.
                 continue
             if copy.named == copy.arrived:
@@ -377,9 +377,9 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
 def listed(names: Iterable[str]) -> str:
     """Format the first few of these names for a message, as paths such as /tmp/a or ~/a."""
     paths = sorted(f"~{name[4:]}" if name.startswith("home/") else f"/{name}" for name in names)
-    return ", ".join(paths[:SHOWN_MAX]) + f" and {len(paths) - SHOWN_MAX} more" * (
-        len(paths) > SHOWN_MAX
-    )
+    unlisted = len(paths) - SHOWN_MAX
+    more = f" and {unlisted} more" if unlisted > 0 else ""
+    return ", ".join(paths[:SHOWN_MAX]) + more
 
 
 def _warn(text: str) -> None:

@@ -269,9 +269,10 @@ class Journal:
             paths.update((path, None) for path in touched if path in self._versions)
             if folders := tuple(f"{path}/" for path, is_folder in touched.items() if is_folder):
                 paths.update((path, None) for path in self._versions if path.startswith(folders))
-            return [
+            found = [
                 change for path in paths if self._is_free(path) for change in self._report(path)
-            ] + self._removals(touched)
+            ]
+            return found + self._removals(touched)
         finally:
             self._opened.update(path for path in self._held if os.access(path, os.F_OK))
             for noted in (self._held, self._used, self._removed):
@@ -344,15 +345,12 @@ class Journal:
         # `data` has only the bytes that no result has included. If the allowance permits, add the
         # bytes that only other workers have sent, because their results may be discarded.
         sent_bytes = len(data)
-        if new.checksum >= 0 and 0 < new.size - start - sent_bytes <= max(
-            SMALL_BYTES, self._repeat_bytes // 4
-        ):
+        repeated_bytes = new.size - start - sent_bytes
+        if new.checksum >= 0 and 0 < repeated_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):
             with contextlib.suppress(OSError), open(path, "rb") as file:
-                data = (
-                    whole[start:]
-                    if zlib.crc32(whole := file.read(new.size)) == new.checksum
-                    else data
-                )
+                whole = file.read(new.size)
+                if zlib.crc32(whole) == new.checksum:
+                    data = whole[start:]
         costs = (0, 0) if new.size <= SMALL_BYTES else (sent_bytes, len(data) - sent_bytes)
         if new is not old or any(costs):
             os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
@@ -397,11 +395,8 @@ class Journal:
         except OSError:
             return new, b""
         checksum = zlib.crc32(data)
-        if old is not None and (old.checksum, old.changed_ns, old.mode) == (
-            checksum,
-            state.changed_ns,
-            state.mode,
-        ):
+        identity = checksum, state.changed_ns, state.mode
+        if old is not None and (old.checksum, old.changed_ns, old.mode) == identity:
             return old, b""
         if (
             old is not None

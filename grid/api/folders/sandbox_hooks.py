@@ -57,8 +57,8 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
         # Add the note here, because the error itself doesn't record that the open was for writing.
-        error.add_note(sandbox_messages.not_shown(path, setup, access))
-    return sandbox_messages.not_shown(path, setup, access, by_folder=True)
+        error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
+    return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 
 
 def _not_resolved(call: patches.Call, error: OSError, setup: wire.Setup) -> str:

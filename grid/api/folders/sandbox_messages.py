@@ -79,7 +79,9 @@ def how_to_share(folder: str, mode: str = "") -> str:
     )
 
 
-def not_shown(path: str, setup: wire.Setup, mode: str = "", by_folder: bool = False) -> str:
+def hidden_path_message(
+    path: str, setup: wire.Setup, mode: str = "", by_folder: bool = False
+) -> str:
     """Return the message for a path that the sandbox hides.
 
     `mode` is ":rw" if the job needs write access, and "" otherwise. With `by_folder`, the message
@@ -165,7 +167,9 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         and "\0" not in path
         and (hides(path, setup.walls) or outside_writes.current.elsewhere(path))
     )
-    return not_shown(path, setup, ":rw" if re.search(_WRITING, text) else "") if is_hidden else ""
+    if not is_hidden:
+        return ""
+    return hidden_path_message(path, setup, ":rw" if re.search(_WRITING, text) else "")
 
 
 def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
@@ -231,18 +235,18 @@ class Lookups:
         if not (path := _absolute_argument(call)) or (through := self._asked_through(call)) is None:
             return
         if outside_writes.current.elsewhere(path) and "makedirs" not in through:
-            raise GridError(not_shown(path, self._setup)) from None
+            raise GridError(hidden_path_message(path, self._setup)) from None
         if not hides(path, self._sandbox):
             return
         # Only warn, because the job may be looking for files that it has written there.
         if path in self._sandbox.private:
-            outside_writes.current.warn(not_shown(path, self._setup))
+            outside_writes.current.warn(hidden_path_message(path, self._setup))
         elif os.access(path, os.F_OK) or any(
             word in function for function in through for word in _SEARCHING
         ):
-            raise GridError(not_shown(path, self._setup)) from None
+            raise GridError(hidden_path_message(path, self._setup)) from None
         elif through and through[-1] in _ASKING:
-            outside_writes.current.warn(not_shown(path, self._setup))
+            outside_writes.current.warn(hidden_path_message(path, self._setup))
 
     def _asked_through(self, call: patches.Call) -> list[str] | None:
         """Return the names of the standard functions between the job's code and `call`.

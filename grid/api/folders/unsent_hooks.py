@@ -75,9 +75,8 @@ def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
         module = str(frame.f_globals.get("__name__"))
         functions = _ASKING.get(module.partition(".")[0], ())
         if functions is not None and frame.f_code.co_name not in functions:
-            return module in ("__main__", _TASKS) or str(
-                frame.f_globals.get("__file__")
-            ).startswith(setup.code + "/")
+            file = str(frame.f_globals.get("__file__"))
+            return module in ("__main__", _TASKS) or file.startswith(setup.code + "/")
     return False
 
 
@@ -91,9 +90,8 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
 
     def check(call: patches.Call) -> None:
         where = call.path(default=".")
-        if any(
-            where == folder or where.startswith(folder + "/") for folder in left
-        ) and not _is_ours(call):
+        is_oversized = any(where == folder or where.startswith(folder + "/") for folder in left)
+        if is_oversized and not _is_ours(call):
             raise unsent_messages.error(where, setup)
 
     patches.observe("os.listdir", before=check)
@@ -103,9 +101,8 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
 def _is_ours(call: patches.Call) -> bool:
     """Return True if the grid's own code has made `call`, directly or through `os` or `shutil`."""
     modules = (str(frame.f_globals.get("__name__")) for frame in call.callers())
-    return next((module for module in modules if module not in ("os", "shutil")), "").startswith(
-        "grid."
-    )
+    caller = next((module for module in modules if module not in ("os", "shutil")), "")
+    return caller.startswith("grid.")
 
 
 class _Unsent:

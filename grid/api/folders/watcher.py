@@ -93,9 +93,8 @@ class Watch:
                     del self._noticed[number]
                 elif name:
                     path = f"{self._noticed[number]}/{name}"
-                    self.elsewhere[path] = self.elsewhere.get(path) or bool(
-                        mask & IS_FOLDER and mask & (MOVED | DELETE)
-                    )
+                    is_moved_folder = bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
+                    self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
                 continue
             if mask & OVERFLOW or (mask & ATTRIB and not name and self._folders.get(number) == ""):
                 found[FOLDERS] = 0
@@ -104,7 +103,7 @@ class Watch:
             elif name and number in self._folders:
                 path = os.path.join(self._folders[number], name)
                 found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
-        self.elsewhere |= self._unwatched | dict.fromkeys(
-            self._noticed.values() if missed else (), True
-        )
+        self.elsewhere |= self._unwatched
+        if missed:
+            self.elsewhere |= dict.fromkeys(self._noticed.values(), True)
         return found

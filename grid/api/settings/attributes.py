@@ -126,9 +126,8 @@ def _dotted(node: ast.expr) -> list[str]:
 def _loaded(dotted: str) -> Any:
     """Return the imported module or module attribute with this dotted name, or None."""
     module, _, attribute = dotted.rpartition(".")
-    return sys.modules.get(dotted) or getattr(sys.modules.get(module), "__dict__", {}).get(
-        attribute
-    )
+    attributes = getattr(sys.modules.get(module), "__dict__", {})
+    return sys.modules.get(dotted) or attributes.get(attribute)
 
 
 def _module_of(name: str, value: Any) -> Path | None:
@@ -193,9 +192,8 @@ def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
 
 
 def _apply(value: dict[Path, Any]) -> None:
-    for path, wanted in (
-        {path: _originals[path] for path in _originals if path not in value} | value
-    ).items():
+    undone = {path: original for path, original in _originals.items() if path not in value}
+    for path, wanted in (undone | value).items():
         *folders, name = path[1].split(".")
         holder: Any = reduce(getattr, folders, importlib.import_module(path[0]))
         _originals.setdefault(path, getattr(holder, name, None))

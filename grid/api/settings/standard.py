@@ -144,11 +144,8 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
         if value.get(key) != base.get(key):
-            name, text, known = (
-                os.fsdecode(key),
-                os.fsdecode(value.get(key, b"")),
-                os.fsdecode(base.get(key, b"")),
-            )
+            name = os.fsdecode(key)
+            text, known = os.fsdecode(value.get(key, b"")), os.fsdecode(base.get(key, b""))
             pieces = text.split(known) if known and name in PER_MACHINE_VARIABLES else [text]
             parts = [
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
@@ -229,11 +226,9 @@ class _Decimal:
     def __init__(self, context: decimal.Context) -> None:
         self.context = context.copy()
         self.context.clear_flags()
-        self.prec, self.rounding, self.traps = (
-            self.context.prec,
-            self.context.rounding,
-            self.context.traps,
-        )
+        self.prec = self.context.prec
+        self.rounding = self.context.rounding
+        self.traps = self.context.traps
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Decimal) and repr(other.context) == repr(self.context)

@@ -99,7 +99,7 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         and sandbox_messages.hides(source, session.setup.walls)
     ):
         raise GridError(
-            f"{sandbox_messages.not_shown(folder, session.setup)}; if only some have it, "
+            f"{sandbox_messages.hidden_path_message(folder, session.setup)}; if only some have it, "
             "tag them and pass tags=[...]"
         )
     listed = _list(source, single)
