@@ -185,7 +185,7 @@ def report_end(
         )
         return
     shown: dict[str, Any] = {}
-    # The reply only adds details, so the outcome is reported even if the request fails.
+    # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
         shown = client.call("show", job=job)
     name = str(shown.get("name") or f"job {short(job)}")

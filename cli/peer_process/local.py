@@ -70,8 +70,9 @@ class LocalGrid:
 
     @property
     def staging(self) -> Path:
-        """A folder for the job's files, on the same disk as the homes. It is usable before
-        `ready`.
+        """A folder for the job's files, on the same disk as the homes.
+
+        The folder can be used before `ready` has been called.
         """
         return self._root
 
@@ -114,7 +115,8 @@ class LocalGrid:
             f"local-{index}",
             *(["-"] if invite else []),
         ]
-        # An interrupt between starting the peer and recording it would keep `_stop` from ending it.
+        # Ctrl-C is deferred until the process is in `_processes`, because `_stop` would otherwise
+        # not know of the process and would leave it running.
         with self._log(index).open("wb") as log, interrupted_later():
             process = start_peer(arguments, log)
             self._processes.append(process)

@@ -1,8 +1,9 @@
 """Assembles the parts of the grid:// file system on one peer, and answers other peers' requests.
 
-The file system consists of the catalogue, which is a replicated list of the files, and of copies of
-the files' contents. Every peer (the daemon on one machine) has one `FileNode`, which checks each
-request's permission and passes it to the responsible part.
+The file system consists of the catalogue, which lists the files, and of copies of the files'
+contents. A few peers replicate the catalogue in a Raft group. Every peer (the daemon on one
+machine) has one `FileNode`, which checks each request's permission and passes the request to the
+responsible part.
 
 A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
 background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked
@@ -42,10 +43,11 @@ from grid.storage.blobs.disk import Disk, sync_folder
 from grid.storage.blobs.fetch import Fetcher
 
 SETTLE_S: Final = 15.0
-"""The maximum time that the leader delays a request while its group is changing. A write waits for
-new voters to catch up, so that it survives the loss of the peer that has just founded the group.
-Reads and writes wait for a diverged copy of the catalogue to be merged, so that its files do not
-appear to be missing.
+"""The maximum time for which the leader delays a request while the catalogue's group is changing.
+
+A write waits for the group's new members to catch up, so that the write survives the loss of the
+peer that has just founded the group. After a network split, reads and writes also wait until the
+other side's catalogue has been merged, so that the files in it do not appear to be missing.
 """
 log = logging.getLogger(__name__)
 
@@ -99,13 +101,14 @@ class FileNode:
         self.overseer.keep(repair.run, self.group, self.peers)
 
     def _post(self, peer: PeerId, mail: messages.Mail) -> None:
-        # This needs an open connection. The regular status requests to all peers keep one open.
+        # `post` only uses a connection that is already open. The regular status requests to all
+        # peers keep those connections open.
         self.peers.mesh.post(peer, messages.encode(mail))
 
     async def request(self, peer: PeerId, message: messages.Files) -> messages.Files:
         """Answer a request from another peer. Raises NoAnswer or CodecError."""
-        # This decoder accepts only valid UTF-8 in strings. The replicas could not decode a logged
-        # event that contained other text.
+        # This decoder rejects strings that are not valid UTF-8. Such a string must not reach the
+        # catalogue's log, because the replicas could not decode it.
         request: asked.Request = decode(message.data, asked.Request)  # type: ignore[arg-type]
         return messages.Files(codec.encode(await self._answer(peer, request)))
 
@@ -113,7 +116,7 @@ class FileNode:
         if not await self._access.allows(peer, request):
             if isinstance(request, asked.Commit):
                 return Outcome(errno.EACCES)
-            raise NoAnswer("the asker's role doesn't allow that")
+            raise NoAnswer("the requesting peer's role doesn't allow this request")
         try:
             match request:
                 case asked.Survey(standing):
@@ -143,12 +146,13 @@ class FileNode:
                 case asked.Chunk(blob, index):
                     return await self.scrubber.chunk(blob, index)
         except OSError as error:
-            raise NoAnswer(f"its disk fails: {error}") from error
+            raise NoAnswer(f"the peer's disk failed: {error}") from error
         return None
 
     async def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
-        """Return this peer's status. `leader` is the asker's own description, if it claims to
-        lead.
+        """Return this peer's status to `peer`.
+
+        If `peer` claims to lead the catalogue, `leader` describes the state of its replica.
         """
         if leader is not None:
             self._wake()
@@ -156,8 +160,9 @@ class FileNode:
             if self.catalogue.leader != peer and (
                 self.catalogue.leader is None or not leader.provisional
             ):
-                # Only a peer with the submit role is taken at its word. For any other peer, None
-                # makes the client check with the other peers first.
+                # The claim to lead is accepted without a check only from a peer with the submit
+                # role. Otherwise the leader is set to None, so that `CatalogueClient` asks the
+                # other peers who leads.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._keepers.hear(leader)
         held, replica = self.holdings, self.group.replica
@@ -189,7 +194,7 @@ class FileNode:
             return Outcome(errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
             log.warning(
-                "peer %s has changed files while it was cut off: see grid ls grid://%s",
+                "peer %s changed files during a network split; see the conflicts: grid ls grid://%s",
                 peer.hex()[:8],
                 CONFLICTS,
             )

@@ -43,20 +43,20 @@ ROUND_S: Final = 3.0
 IDLE_S: Final = 600.0
 """The interval between full rounds while nothing changes."""
 GONE_S: Final = 10.0
-"""The time for which a peer must be unreachable before its copies are replaced, so that a restart
-does not cause data to move.
+"""The time for which a peer must be unreachable before its copies are replaced. The delay prevents
+a mere restart of the peer from causing data to move.
 """
 GARBAGE_S: Final = 20.0
-"""The time for which a blob is kept after its last path was removed or replaced. A reader that has
-just looked up the file can still fetch it.
+"""The time for which a blob is kept after its last path was removed or replaced, so that a reader
+that has just looked up the file can still fetch the blob.
 """
 ORPHAN_S: Final = 86_400.0
-"""The time for which a copy that the catalogue does not know is kept. Its writer may have crashed,
-but it may also belong to a catalogue on the other side of a network split.
+"""The time for which an orphan is kept. An orphan may be left over from a writer that crashed. The
+time is long because it may instead belong to a catalogue on the other side of a network split.
 """
 INVENTORY_PAGES_MAX: Final = 64
-"""The limit on the pages in one peer's list of copies. It is several times what a full catalogue
-needs.
+"""The maximum number of replies (pages) in which one peer's list of copies is fetched. It is
+several times the number that a full catalogue needs.
 """
 
 
@@ -159,8 +159,9 @@ class Repair:
         """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
         that sent their lists.
 
-        `before` holds the catalogue's contents from before the peers were asked. Only those can be
-        reported as lost, because a newer copy may be missing from a list.
+        `before` holds the catalogue's entries from before the peers were asked. Only copies in
+        those entries can be recorded as lost, because a copy that was made later may not be in its
+        peer's list yet.
         """
         known: dict[PeerId, Status] = {}
         contents, now_s = self._replica.state.contents, trio.current_time()

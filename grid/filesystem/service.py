@@ -1,11 +1,12 @@
 """Serves the `grid://` requests of this machine's commands and jobs.
 
-The service runs in the peer, and `grid.ipc.file_requests` defines the requests. File data is passed
-through the requesting process's staging folder, and a process cannot name a local file outside that
-folder. A failure is returned as the arguments of an OSError, which the process raises.
+The service runs in the peer (the grid's daemon), and `grid.ipc.file_requests` defines the requests.
+File data is passed through a staging folder, which the requesting process shares with the peer. A
+request cannot name a local file outside that folder. A failure is returned as the arguments of an
+OSError, which the requesting process raises.
 
-When this machine leaves the grid, the service also waits until other peers have taken over its
-files.
+When this machine leaves the grid, the service also waits until other peers have taken over the
+machine's files.
 """
 
 from __future__ import annotations
@@ -41,15 +42,15 @@ files.
 REASONS: Final = {
     errno.EACCES: (
         "this machine's membership doesn't let it change files: "
-        "join with an invite of grid invite --role member"
+        "join with an invite made by: grid invite --role member"
     ),
     errno.ENFILE: (
         "grid:// has as many files as it can keep, about 200,000: "
         "remove some, or combine small ones"
     ),
     errno.EAGAIN: (
-        "a machine that is away may have a file of this name: "
-        "start it (lost for good? grid fsck --accept-loss)"
+        "an unreachable machine may have a file of this name: "
+        "start that machine or, if it is lost for good, run: grid fsck --accept-loss"
     ),
 }
 
@@ -171,11 +172,13 @@ class FileService:
         }
 
     async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
-        """Wait until other peers have taken over the files that only this peer has, and its vote in
-        the Raft group that stores the file names.
+        """Hand this peer's part of the file system over to other peers, and wait until that is
+        done.
 
-        Progress messages are passed to `note`. If some files remain only here and `strict` is true,
-        raise ControlError and stay in the file system.
+        Other peers take over the files that only this peer has, and replace this peer in the Raft
+        group that stores the file names. Progress messages are passed to `note`. If some files
+        still exist only on this peer and `strict` is true, raise ControlError and stay in the file
+        system.
         """
         node = self.node
         if not node.awake:
@@ -187,17 +190,17 @@ class FileService:
                 left, alone = await self._hand_over(note)
             if left and strict:
                 hint = (
-                    "have another machine with room join, "
+                    "add a machine that has room for these files, "
                     "or lose them with: grid leave --forget --force"
                 )
                 raise ControlError(
                     "files-here",
-                    f"no other machine that answers has {left} of the files in grid://",
+                    f"{left} of the files in grid:// are on no other reachable machine",
                     hint,
                 )
             if left:
                 await note(
-                    f"no other machine {'that answers has' if alone else 'took'} "
+                    f"no other {'reachable machine has' if alone else 'machine took'} "
                     f"{left} of the files in grid://"
                 )
         except BaseException:

@@ -18,7 +18,8 @@ def variables() -> dict[str, str]:
     """Return this process's locale, time zone and umask as environment variables.
 
     LANG, LANGUAGE and LC_* are included if they are set. If TZ is not set, the system's time zone
-    is used, provided that it can be determined. The umask gets a variable of the grid's own.
+    is used, provided that it can be determined. The umask has no standard variable, so it is stored
+    in the variable that `umask.VARIABLE` names.
     """
     found = {
         name: value

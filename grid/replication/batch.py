@@ -30,15 +30,17 @@ BATCH_DELAY_S: Final = 0.02
 an fsync plus a network round trip.
 """
 PATIENCE_S: Final = 0.1
-"""The maximum delay of a patient event, such as a task's result. If the leader dies, this much work
-of its own workers is lost. In return there are fewer entries, so the other members spend less time
-on messages and fsyncs and more on their tasks.
+"""The maximum delay of a patient event, such as a task's result.
+
+If the leader dies, the results that its own workers produced during this time are lost. In return
+there are fewer entries, so the other members spend less time on messages and fsyncs and more on
+their tasks.
 """
 BATCH_BYTES: Final = 256 << 10
 """The maximum size of the events in one entry. A larger event gets an entry of its own."""
 BATCH_EVENTS: Final = 64
-"""The maximum number of events in one entry. A member applies an entry without yielding, which
-blocks its process for a few tenths of a millisecond.
+"""The maximum number of events in one entry. It is limited because a member applies a whole entry
+without yielding. A full entry blocks the member's process for a few tenths of a millisecond.
 """
 PENDING_BYTES_MAX: Final = 8 << 20
 """The size of the uncommitted events above which `Replica.room` makes its callers wait."""
@@ -77,7 +79,7 @@ class Batch:
         encoded = list(map(codec.encode, events))
         # The header of the array that holds an entry's events takes up to 5 bytes.
         if encoded and max(map(len, encoded)) + 5 > ENTRY_BYTES_MAX:
-            raise ValueError(f"an event of more than {ENTRY_BYTES_MAX} bytes")
+            raise ValueError(f"an event does not fit into a log entry of {ENTRY_BYTES_MAX} bytes")
         for data in encoded:
             self.issued += 1
             self._waiting.append((self.issued, data))
@@ -174,6 +176,6 @@ class Batch:
 def _join(encoded: list[bytes]) -> bytes:
     """Join encoded events into one msgpack array, with the same result as `events.encode`."""
     count = len(encoded)
-    assert 0 < count < 1 << 16, f"{count} events do not fit one entry"
+    assert 0 < count < 1 << 16, f"{count} events do not fit into one entry"
     head = bytes([0x90 | count]) if count < 16 else b"\xdc" + struct.pack(">H", count)
     return head + b"".join(encoded)

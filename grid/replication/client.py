@@ -55,7 +55,9 @@ CONNECT_S: Final = 1.0
 DISMISS_AGAIN_S: Final = 1.0
 """The minimum interval between dismissals of a removed member that keeps sending messages."""
 ENDORSE_S: Final = 1.0
-"""The time that a voter has to answer a request to endorse a new leader."""
+"""The time that a voter (a voting member of the group) has to answer a request to endorse a new
+leader, which means to sign that it accepts the leader.
+"""
 ENDORSE_AGAIN_S: Final = 0.1
 """The delay before voters that refused to endorse a leader are asked again. They may simply not
 have heard of the election yet.

@@ -38,12 +38,14 @@ from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement, Survey, Surveyed
 
 PENDING_CLAIMS_MAX: Final = 64
-"""The number of claims from one neighbour that may be under check at once. Further claims are
-dropped, which is safe because leaders repeat their announcements.
+"""The maximum number of claims from one connected peer that are checked at the same time. Further
+claims are dropped, which is safe because leaders repeat their announcements.
 """
 ROUNDS_MAX: Final = 3
-"""The number of times that the witnesses are asked. A witness may not have heard of an election
-yet, and a claim that announces the job's end is not repeated by its sender.
+"""The maximum number of times that the witnesses are asked about one claim.
+
+A witness may object only because it has not heard of an election yet. This peer must then ask again
+by itself, because a claim that also announces the job's end is not sent a second time.
 """
 AGAIN_S: Final = 1.0
 """The pause between two rounds of asking the witnesses."""
@@ -75,9 +77,9 @@ class Witnesses:
     ) -> None:
         """Call `accept` with a claim once it is confirmed, which may be at once, later or never.
 
-        The caller must have verified the claim's signatures. `by` is the neighbour that sent it. If
-        newer announcements from the same leader and term arrive during the check, `accept` gets the
-        newest.
+        The caller must have verified the claim's signatures. `by` is the peer that delivered the
+        claim. If newer announcements from the same leader and Raft term arrive during the check,
+        `accept` gets the newest.
         """
         key = job, leadership(claim)
         if not self._needs_witnesses(job, spec, claim):
@@ -126,7 +128,7 @@ class Witnesses:
                     return
                 await trio.sleep(AGAIN_S)
             log.debug(
-                "job %s: peer %s claims to lead it, which its replicas deny",
+                "job %s: peer %s claims to be the leader, but the job's replicas deny that",
                 job.hex()[:8],
                 claim.leader.hex()[:8],
             )

@@ -70,9 +70,7 @@ class LedJobs:
     candidates: Candidates
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Return a new run of the job whose Raft log this peer leads in `term`. It is not
-        started.
-        """
+        """Create, but do not start, a run of the job whose Raft log this peer leads in `term`."""
         run = ReplicatedRun(
             replica.job, replica.spec, self.services, self.connect, term, replica, output
         )
@@ -85,8 +83,9 @@ class LedJobs:
         return run
 
     def policy_changed(self) -> None:
-        """Stop the jobs that this peer's new policy refuses, and resign so that others continue
-        them.
+        """Stop running the jobs that this peer's new policy refuses.
+
+        This peer also resigns as their leader, so that other peers can continue them.
         """
         for run in self.jobs.led.values():
             if (
@@ -117,8 +116,8 @@ class LedJobs:
     def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
         """Start the run of a `grid.connect()` job, which has no replicated log. Raises OSError.
 
-        The job's files are pinned in the blob store under the name `pins`, and are released when
-        the job ends.
+        `pins` is the name under which the job's files are pinned (protected from eviction) in this
+        peer's store. They are unpinned when the job ends.
         """
         self.jobs.begin(run.job, run, signed)
         # The job has no replicas, but the files that its tasks store on other peers still need

@@ -3,11 +3,12 @@
 The owner is the user who submitted the job. There are two requests, both about ended jobs:
 
 - "forget" removes the job. `grid forget` sends it.
-- "fetched" reports that the owner has downloaded the job's results, so that this job may be evicted
-  before others when disk space is short.
+- "fetched" reports that the owner has downloaded the job's results, so that the job may be evicted
+  before other jobs when disk space is short.
 
-Both are methods of the `Ask` message, and are sent only to peers that announce the feature
-`FORGET`. Each receiver checks for itself that the sender's certificate names the job's owner.
+Each request is an `Ask` message with that method name, and is sent only to peers that announce the
+feature `FORGET`. Each receiver checks for itself that the sender's certificate names the job's
+owner.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ if TYPE_CHECKING:
 
 CLOSING_S: Final = 8.0
 """The time that "forget" waits for the log of a job that has just ended to be closed. It is shorter
-than the time for which the sender waits.
+than the sender's timeout, so that the sender still gets a reply.
 """
 MACHINES_ASKED_MAX: Final = 64
-"""The number of machines that are asked to forget a job. Its replicas are chosen first, and then
-other connected peers.
+"""The maximum number of machines that are asked to forget a job. The job's replicas (the machines
+that store its log) are chosen first, and then other connected peers.
 """
 DOWNLOADS_MAX: Final = 32
 """The number of jobs whose unfinished downloads this peer tracks at once."""
@@ -66,8 +67,8 @@ class OwnerRequests:
         try:
             shown = (await self.queries.ask(job, "show", {}))[0]
         except ControlError as error:
-            # Even if the job is reported as removed, a machine that was switched off may still have
-            # it.
+            # A job that is reported as removed may still exist on a machine that was switched off
+            # at the time, so the machines are asked anyway.
             if error.code != REMOVED:
                 raise
         else:
@@ -110,8 +111,9 @@ class OwnerRequests:
         if peer == self.jobs.me:
             await self.queries.local.answer(job, "forget", {}, peer)
             return
-        # Every release answers this question if it has the job. Asking also opens a connection,
-        # whose handshake shows which features the peer has.
+        # The "credentials" request serves as a probe, because every release answers it if the peer
+        # has the job. The request also opens a connection, whose handshake shows which features the
+        # peer has.
         await self.queries.request_unproved(peer, job, "credentials", {})
         if not self._understands(peer):
             raise ControlError("too-old", "it runs an older release, which can't forget jobs")
@@ -170,12 +172,12 @@ class OwnerRequests:
             if source.output.outcome is None and (entry is None or entry.live):
                 raise _running(job)
             raise ControlError(
-                "busy", "the job has only just ended, and its log is still open there"
+                "busy", "the job has only just ended, and its log is still open on that machine"
             )
         self.jobs.archived.remove([job], FORGOTTEN)
         if job in self.jobs.archived:
             raise ControlError(
-                "disk", "the job's folder can't be removed there: see that peer's log"
+                "disk", "the job's folder can't be removed on that machine: see that peer's log"
             )
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
@@ -185,11 +187,11 @@ class OwnerRequests:
         certificate = self.membership.certificate
         if asker != self.jobs.me:
             if (hello := self.queries.mesh.hello(asker)) is None:
-                raise ControlError("refused", "the peer that asks is not connected")
+                raise ControlError("refused", "the requesting peer is not connected")
             certificate = hello.chain[-1]
         if certificate.owner.hex() != owner:
             text = (
-                f"job {job.hex()[:8]} is {owner_name or owner[:8]}'s, and only its owner can "
+                f"job {job.hex()[:8]} belongs to {owner_name or owner[:8]}, and only its owner can "
                 "forget it"
             )
             raise ControlError("not-owner", text, "type this on the machine where it was submitted")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 MORE_OWNERS: Final = (
-    "all who joined by one invite, and those they invited, count as one; "
+    "machines that joined with the same invite, and those that they invited, count as one owner; "
     "add a machine with: grid invite, or submit with --verify none"
 )
 
@@ -47,15 +47,19 @@ class Verification:
     names: Callable[[Iterable[PeerId]], str]
     """A function that formats the names of some machines for a message to the user."""
     origin: Callable[[Chain], Chain]
-    """A function that maps a member's chain to the certificates of its original inviters and
-    itself. A renewal can replace the chain, but doesn't change this result. See `Roster.origin`.
+    """A function that maps a member's certificate chain to the chain with which it first joined.
+
+    The result consists of the certificates of the member's original inviters and of the member
+    itself. It stays the same when a renewal of the membership replaces the chain. See
+    `Roster.origin`.
     """
 
     def check_owners(self, spec: JobSpec, access: Access) -> None:
-        """Raise ControlError if the job's `--verify` mode is invalid, or needs more owners than
-        exist.
+        """Raise ControlError if the job's `--verify` mode is invalid, or the grid has too few
+        owners.
 
-        The job is rejected only if the owners of all known machines can be determined.
+        If the owner of any known machine can't be determined, the count may be too low, so the job
+        is not rejected for having too few owners.
         """
         verify = spec.options.verify
         try:
@@ -77,7 +81,7 @@ class Verification:
         count = count_independent_owners((chains[peer] for peer in runners), self.membership.owner)
         if all(chains.values()) and count < mode.quorum:
             text = (
-                f"too few owners: --verify {verify} needs machines of {mode.quorum}, and this "
+                f"too few owners: --verify {verify} needs machines of {mode.quorum} owners, and this "
                 f"grid has {count} for this job"
             )
             text += f"; in quarantine: {self.names(barred)}" if barred else ""

@@ -72,7 +72,7 @@ class MemberCommands:
         return {"invite": text}
 
     async def invites(self, call: Call) -> Any:
-        """Return this peer's open invites."""
+        """Return this peer's open invites, which are those that can still be used."""
         await self.sync.catch_up()
         return {"invites": self.admission.rows()}
 
@@ -90,12 +90,12 @@ class MemberCommands:
         }
 
     async def revoke(self, call: Call) -> Any:
-        """Revoke the membership of the machine "peer", and return which machines are revoked and
-        kept.
+        """Revoke the membership of the machine that the parameter "peer" names.
 
-        Machines that it has admitted may be revoked with it (see `dht.core.lineage.plan`), unless
-        "keep" names them. If "ask" is set and further machines would be revoked, nothing is changed
-        and only the lists are returned, so that the user can confirm.
+        The machines that were admitted by that machine may be revoked with it (see
+        `dht.core.lineage.plan`), unless the parameter "keep" names them. The reply lists the
+        revoked machines and the kept ones. If "ask" is set and further machines would be revoked,
+        nothing is changed and only the lists are returned, so that the user can confirm.
         """
         member, params, directory = self.membership, call.params, self.directory
         self._need_admin("revoke")
@@ -106,7 +106,9 @@ class MemberCommands:
         spared = [directory.resolve(known, str(text)) for text in params.get("keep", ())]
         if target == member.identity.public:
             raise ControlError(
-                "refused", "that is this machine", "to take it out for good: grid leave --forget"
+                "refused",
+                "this machine can't revoke itself",
+                "to take it out for good: grid leave --forget",
             )
         if target in spared:
             raise ControlError("usage", "a machine can't be both revoked and kept")
@@ -126,11 +128,11 @@ class MemberCommands:
         }
         if plan.going and params.get("ask"):
             return answer
-        # A founder that ran an older release has kept the grid's root key, so that key is revoked
-        # too.
+        # If the target founded the grid with an older release, it still has the grid's root key,
+        # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
-        # Machines beyond this limit lose their membership anyway, because they are not listed as
-        # kept.
+        # A revocation holds at most KEYS_MAX keys. Machines that don't fit lose their membership
+        # anyway, because they were admitted through a revoked machine and are not listed as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
             self.sync.add(
@@ -155,7 +157,7 @@ class MemberCommands:
                     self.admission.withdraw(grant)
 
     async def export_key(self, call: Call) -> Any:
-        """Return a new recovery key."""
+        """Return a new recovery key, with which any machine can be made an admin."""
         self._need_admin("export a recovery key")
         addresses = [
             parse_address(self.admission.address()),
@@ -172,7 +174,7 @@ class MemberCommands:
                 "keys import FILE"
             )
             raise ControlError(
-                "refused", f"only an admin may {verb}, and this machine is none", hint
+                "refused", f"only an admin may {verb}, and this machine is not an admin", hint
             )
 
 
@@ -182,4 +184,4 @@ def _recording() -> Iterator[None]:
     try:
         yield
     except (MembershipError, OSError) as error:
-        raise ControlError("refused", f"this peer can't record that: {error}") from None
+        raise ControlError("refused", f"this peer can't record the change: {error}") from None

@@ -38,9 +38,13 @@ from grid.worker.slots import Slots
 
 LEADS_LISTED_MAX: Final = 8
 IDLE_CHARS_MAX: Final = 200
-"""The length to which the reason for being idle is cut, so that the info fits into a datagram."""
+"""The maximum length of the text that says why this peer takes no work. A longer text is truncated,
+so that the info fits into a datagram.
+"""
 SLOTS_S: Final = 1.0
-"""The time that other peers have to report their slots. It is short because a script is waiting."""
+"""The time that other peers get to report their slots. It is short because a user's script is
+waiting for the total.
+"""
 Runs: TypeAlias = Literal["all", "trusted", "own"]
 """The members whose jobs a peer runs: all, those that it trusts, or only the peer itself."""
 

@@ -1,19 +1,23 @@
 """The migration step that converts the data of release 19180a6 (format 1) to format 2.
 
-Releases are named by their commits. A peer's home stores its identity, membership, contacts, blobs
-(files named by their hashes) and jobs' output in the same way in both formats. These things differ:
+Releases are named by their commits. A peer's home (data folder) stores the peer's identity,
+membership, contacts, blobs (files named by their hashes) and jobs' output in the same way in both
+formats. These things differ:
 
-- A job's spec (its description) has other options. The spec is signed, and the job's id is its
-  hash, so it is never rewritten. `JobSpec.from_earlier_layout` reads the old form instead.
-- A job's outcome lists each output file as a whole blob, whereas format 2 gives a byte range within
-  a blob.
-- The journal of a running job (its Raft log on disk) has another format. See `format1_restart.py`.
-- The trusted machines are stored in the settings file. See `format1_trust.py`.
+- A job's spec (its description) has different options. The spec is signed, and the job's id is the
+  spec's hash, so the spec is never rewritten. `JobSpec.from_earlier_layout` reads the old form
+  instead.
+- In format 1, a job's outcome lists each output file as a whole blob, whereas format 2 gives a byte
+  range within a blob.
+- The journal of a running job (its Raft log on disk) has a different format. See
+  `format1_restart.py`.
+- Format 1 stores the trusted machines in the settings file. See `format1_trust.py`.
 
-The next release, 871222d, had no migration and treated the jobs of format 1 as damaged. It marked
-each such job at its first start, and moved the job to the folder `aside/` at its second. It also
-deleted the file `log` in their journals. This step therefore identifies every file's format by its
-content, also looks in `aside/`, and doesn't need the old logs.
+The next release, 871222d, had no migration and treated the jobs of format 1 as damaged. When a peer
+of that release first started, it marked each such job as failed. When the peer started again, it
+moved the job to the folder `aside/`. It also deleted the file `log` from those jobs' journals. This
+step therefore identifies every file's format by its content, also looks in `aside/`, and doesn't
+need the old logs.
 """
 
 from __future__ import annotations
@@ -39,8 +43,8 @@ ALONE_MARK: Final = "alone"
 can't be restarted.
 """
 SCRATCH: Final = ("code", "work", "inputs")
-"""The subfolders of a job's folder in which a peer of format 1 ran the job. They are temporary, and
-such a peer removed them whenever it started.
+"""The subfolders of a job's folder in which a peer of format 1 ran the job. They are safe to
+delete, because such a peer also removed them whenever it started.
 """
 FILES_FIELD: Final = Outcome.__struct_fields__.index("files")
 
@@ -105,8 +109,8 @@ def _spec_of_format_1(folder: Path) -> SignedSpec | None:
 def _belongs_here(folder: Path, home: Home, me: PeerId | None) -> bool:
     """Return whether a job of format 1 in `aside/` should be moved back to the home's jobs.
 
-    `grid join --new-identity` also moves jobs there, because their journals belong to the machine's
-    former identity. Those jobs must stay.
+    `grid join --new-identity` also moves jobs to `aside/`, because their journals belong to the
+    machine's former identity. Those jobs must stay in `aside/`.
     """
     return not (home.jobs / folder.name).exists() and format1_restart.holders(folder) <= {me}
 
@@ -117,7 +121,8 @@ def _convert_job(folder: Path, signed: SignedSpec | None, me: PeerId | None, dis
     _convert_outcome(folder / "outcome", disk)
     if signed is None and (folder / "spec").exists():
         return
-    # A peer that only ran tasks of the job has these subfolders, but no spec.
+    # The scratch folders are removed even if there is no spec, because a peer that only ran the
+    # job's tasks has those folders but no spec.
     for name in SCRATCH:
         trees.remove(folder / name)
     if signed is None:
@@ -131,8 +136,9 @@ def _convert_job(folder: Path, signed: SignedSpec | None, me: PeerId | None, dis
 
 
 def _convert_outcome(path: Path, disk: Disk) -> None:
-    """Give each output file a range that covers its whole blob. Without one, it would read as
-    empty.
+    """Give each output file in a job's outcome a byte range that covers its whole blob.
+
+    Format 2 would read a file without a range as empty.
     """
     try:
         data = path.read_bytes()

@@ -1,13 +1,15 @@
 """The list of machines that this peer trusts, which the user edits with `grid trust`.
 
 A machine without a sandbox runs jobs with all of its user's rights, so it accepts only the jobs of
-trusted machines. The list holds machine ids and the two groups "all" and "owner". From the list,
-this module derives the `Policy` that the peer announces to others.
+trusted machines. The list holds machine ids and the two groups "all" (every member) and "owner"
+(the machines of the same person). From the list, this module derives the `Policy` that the peer
+announces to others.
 
-- A name or the start of an id is resolved once, when the user types it. Only the full id is used
+- A name or an id prefix is resolved once, when the user types it. Only the full id is used
   afterwards.
-- An admin can sign a certificate that names any owner. Machines of the same owner are therefore
-  trusted automatically only after this machine has made or used an invite with `--same-owner`.
+- An admin can sign a certificate that names any owner, so the certificate alone does not justify
+  trust. Machines of the same owner are therefore trusted automatically only after this machine has
+  made or used an invite with `--same-owner`.
 - The list applies to one grid. If its file is damaged, no machine is trusted.
 """
 
@@ -32,7 +34,7 @@ ALL: Final = "all"
 OWNER: Final = "owner"
 GROUPS: Final = {ALL: "all members", OWNER: "the machines that share its owner"}
 PREFIX_CHARS_MIN: Final = 4
-"""The shortest accepted start of an id. A shorter word is more likely to be a mistyped name."""
+"""The minimum length of an id prefix. A shorter word is more likely to be a mistyped name."""
 _ID: Final = re.compile(r"[0-9a-f]{40}")
 
 
@@ -61,7 +63,8 @@ class TrustList:
             lambda data: msgspec.json.decode(data, type=dict[str, dict[str, str]]),
         )
         if saved is None and existed:
-            # The user may have withdrawn the initial trust, which a missing file would restore.
+            # The file was damaged, so save an empty list. With no file, the next start would fall
+            # back to `initial`, which the user may have chosen not to trust.
             saved = {self._grid: {}}
             write_file(path, json.dumps(saved).encode())
         self._set((saved or {}).get(self._grid, initial))
@@ -158,7 +161,7 @@ class TrustList:
         )
         return [
             {"name": "sandbox", **sandbox},
-            {"name": "network", "ok": True, "text": f"jobs that ask for it {network}"},
+            {"name": "network", "ok": True, "text": f"jobs that ask for the network {network}"},
         ]
 
     def describe(self) -> dict[str, Any]:
@@ -168,8 +171,8 @@ class TrustList:
 
 
 def _find(word: str, names: Mapping[str, str], listing: str) -> str:
-    """Return the id or group that a word stands for, or raise ControlError unless there is just
-    one.
+    """Return the id or group that `word` stands for. Raises ControlError if the word matches no
+    machine or several.
 
     `listing` is the command that the error suggests for seeing the names.
     """
@@ -190,6 +193,8 @@ def _find(word: str, names: Mapping[str, str], listing: str) -> str:
     if len(found) > 1:
         ids = ", ".join(key[:ID_CHARS] for key in sorted(found))
         raise ControlError(
-            "ambiguous-peer", f"{len(found)} machines match {word!r}", f"give one's id: {ids}"
+            "ambiguous-peer",
+            f"{len(found)} machines match {word!r}",
+            f"give the id of one of them: {ids}",
         )
     return found[0]

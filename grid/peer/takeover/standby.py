@@ -26,16 +26,16 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
 
 STANDBY_S: Final = 60.0
-"""The time that `grid submit -d` waits for another machine to prepare the job. It is enough to
-install typical packages, without keeping a user who wants to leave waiting for long.
+"""The time that `grid submit -d` waits for another machine to prepare the job. It is long enough to
+install typical packages, but does not hold the user up for long.
 """
 
 
 async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[str]]:
-    """Wait until another voter is ready, none can be, the job ends, or `STANDBY_S` has passed.
+    """Wait until another voter is ready to take the job over.
 
-    Return a warning and the lines that explain it. The warning is "" if this machine may be
-    switched off.
+    The wait also ends if no voter can become ready, if the job ends, or after `STANDBY_S`. Return a
+    warning and the lines that explain it. The warning is "" if this machine may be switched off.
     """
     held = candidates.jobs.hosted.get(job)
     if held is None or (replica := held.replica) is None:
@@ -47,8 +47,8 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             if search.ready_voters:
                 note_startable(replica)
                 return "", []
-            # Keep waiting until the job has started here, so that the user hears if it fails to
-            # start.
+            # Even if no candidate is left, wait until the job has started on this machine, so that
+            # the user sees the error if the job fails to start.
             if search.is_exhausted and held.state == RUNNING:
                 break
             await search.pause()
@@ -58,16 +58,18 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     if untested := search.untested_voters:
         names = candidates.jobs.names(untested)
         reasons.append(
-            "an earlier release of the grid can't be asked whether it can run the job: upgrade "
+            "machines with an earlier release can't be asked whether they can run the job: upgrade "
             f"{names}"
         )
-    return "leave this machine on: no other one has shown that it can run the job", reasons
+    return "leave this machine on: no other machine has shown that it can run the job", reasons
 
 
 def _observed(candidates: Candidates, replica: Replica, peer: PeerId) -> Prepared | None:
-    """Infer the readiness of a peer whose release can't be asked. Return None if it is unknown.
+    """Infer the readiness of a peer whose release is too old to report it. Return None if the
+    readiness is unknown.
 
-    A peer that is running the job's script or its tasks is ready. Otherwise the job's log decides.
+    A peer that is running the job's script or its tasks is ready. For any other peer, the answer is
+    inferred from the job's log.
     """
     run, entry = candidates.jobs.running(replica.job), candidates.jobs.board.get(replica.job)
     if entry is not None and (entry.leader, entry.announcement.state) == (peer, RUNNING):
