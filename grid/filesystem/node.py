@@ -194,7 +194,7 @@ class FileNode:
             return Outcome(errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
             log.warning(
-                "peer %s changed files during a network split; see the conflicts: grid ls grid://%s",
+                "peer %s changed files during a network split: see grid ls grid://%s",
                 peer.hex()[:8],
                 CONFLICTS,
             )

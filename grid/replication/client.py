@@ -187,8 +187,8 @@ class ReplicaClient:
         """Ask `peer` to create an empty replica. Return the replica's incarnation, or None.
 
         The incarnation is the random number that identifies the replica in its group. `enlist` must
-        carry this peer's lineage, the chain of signatures which proves that it holds a replica. The
-        chain is extended to `peer` here.
+        carry this peer's lineage, the chain of signatures which proves that this peer holds a
+        replica. This method adds a signature for `peer` to the chain before sending it.
         """
         lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
         answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)
@@ -246,7 +246,8 @@ async def collect_endorsements(
     def publish() -> None:
         """Take over once a majority has signed, and update the proof when more have signed.
 
-        Further signatures help, because an outside peer may know only one of the voters.
+        Further signatures help, because a peer outside the group checks the proof against the
+        voters that it already knows, and it may know only one of them.
         """
         nonlocal published
         if 2 * len(found) > len(voters) and len(found) > published and replica.voters == voters:

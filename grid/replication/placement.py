@@ -47,7 +47,10 @@ def policy(info: bytes) -> Policy:
 
 
 def started_s(info: bytes, now_s: float) -> float:
-    """Return the start time in a hello's `info` field, or `now_s` if it is missing or later."""
+    """Return the start time in a hello's `info` field.
+
+    If that time is missing or lies in the future, return `now_s`.
+    """
     try:
         found = codec.decode(info, _Info)
     except CodecError:

@@ -2,35 +2,38 @@
 
 A job's log is replicated on several peers (machines), which form its group. The peer's daemon runs
 one `GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
-It makes one change at a time, using the steps in `membership.py`. A new member starts as a learner,
-which receives the log but has no vote, and becomes a voter once it has caught up.
+That task makes one change at a time, using the steps in `membership.py`. A new member starts as a
+learner, which receives the log but has no vote, and becomes a voter once it has caught up.
 
 Replacing lost members:
 
 - A member is lost when it has been silent for SILENT_S, or for LOST_S if it is also disconnected.
-  The peer with the longest uptime replaces it. A peer that has only lost its replica may rejoin.
-- A lost voter may come back with its log intact. If no peer can replace it, it is therefore removed
-  only when that lowers the majority. For example, four voters need three votes, but three need only
-  two.
-- A member whose peer has announced that it is leaving is removed at once. It is known not to be
-  running the job elsewhere, so the remaining members can safely form the whole group.
+  The eligible peer with the longest uptime replaces it. A peer that is still running but has lost
+  its replica may rejoin the group.
+- A lost voter may come back with its log intact. If no peer can replace that voter, it is therefore
+  removed only when the removal lowers the number of votes in a majority. For example, four voters
+  need three votes, but three need only two.
+- A member whose peer has announced that it is leaving is removed at once. That peer is known not to
+  be running the job elsewhere, so the remaining members can safely form the whole group.
 
 Meeting the job's requirements:
 
-- If no voter can run the job, the group adds a peer that can (`Replica.recruit`), even when it is
-  full. No voter is removed in exchange, because any of them may hold the only copy of a result. The
-  group shrinks back as lost members are not replaced.
-- A job can start to need a feature that older releases lack. Each member without the feature is
-  then replaced, or is removed if no replacement is found within REPLACE_S. Lost members are removed
-  too, because their features are unknown. Only then is the need written to the log.
+- If no voter can run the job, the leader adds a peer that can (`Replica.recruit`), even when the
+  group is full. No voter is removed in exchange, because any of them may hold the only copy of a
+  result. The group returns to its normal size over time, because surplus members are not replaced
+  when they are lost.
+- A running job can come to need a feature that older releases lack. Such a requirement is called a
+  need. Each member without the feature is then replaced, or is removed if no replacement is found
+  within REPLACE_S. Lost members are removed too, because their features are unknown. Only then is
+  the need written to the log.
 
 Confirming and ending:
 
-- A group that survivors formed after losing their majority, called a branch, holds back the job's
-  output at first. The leader confirms the branch, which releases the output, when most of the old
-  voters have joined or when the job's `alone_after_s` has passed.
+- If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
+  back the job's output at first. The leader confirms the branch, which releases the output, when
+  most of the old voters have joined or when the job's `alone_after_s` has passed.
 - When the job's outcome is in the log, the leader waits up to FAREWELL_S for all members to store
-  it, and then tells them to delete their replicas.
+  the outcome, and then dismisses them, which tells them to delete their replicas.
 """
 
 from __future__ import annotations
@@ -62,16 +65,19 @@ so that a brief stall of a disk or an interpreter does not cause a replacement.
 """
 LOST_S: Final = ELECTION_S + 0.3
 """The silence after which a disconnected member counts as lost, since its process is probably dead.
-This must be longer than the leader's lease. Otherwise a leader that is cut off would remove all
-other members and continue as a majority of one.
+
+This must be longer than the leader's lease, the time for which a leader may act without hearing
+from a majority. Otherwise a leader that is cut off would remove all other members and continue as a
+majority of one.
 """
 UPKEEP_S: Final = 0.25
 """The interval between checks of the group."""
 BACKOFF_S: Final = 10.0
 """The time before a peer that refused or failed to join is asked again."""
 REPLACE_S: Final = 15.0
-"""The time for which members that lack a feature stay while replacements are tried. The job's
-script waits meanwhile. The time is enough to try three peers that never answer.
+"""The time for which members that lack a feature stay in the group while the leader looks for
+replacements. The job's script waits meanwhile. The time is enough to try three peers that never
+answer.
 """
 RETRY_S: Final = RECOVERY_S + 2.0
 """During the first RETRY_S seconds of a replacement, the leader asks peers again even if they have
@@ -82,7 +88,9 @@ FAREWELL_S: Final = 10.0
 that is unreachable for longer learns the outcome from the leader's announcements, or by asking.
 """
 COMMIT_SPREAD_S: Final = 0.5
-"""The time, two heartbeats, that it takes all members to learn that the last entry is committed."""
+"""The time that all members need to learn that the last entry is committed. It equals two heartbeat
+intervals.
+"""
 ORPHAN_S: Final = 60.0
 """A member that has the job's outcome but was never dismissed stops by itself after this time."""
 
@@ -120,7 +128,8 @@ class GroupRepair:
         while True:
             with trio.move_on_after(UPKEEP_S):
                 await self._replica.upkeep.park()
-            # This lookup also keeps the job's entry in the table of needs from being evicted.
+            # The table of needs has a limited size. Looking the job up in every round also keeps
+            # the job's entry from being evicted.
             needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
@@ -158,12 +167,13 @@ class GroupRepair:
         replica = self._replica
         config = replica.raft.log.config
         if self._dropped is not None and self._dropped not in config.members:
-            # A removed member that is not dismissed would open a branch of its own if this leader
-            # died in the next few seconds.
+            # Tell the removed member that it was removed. Otherwise it would open a branch of its
+            # own if this leader died in the next few seconds.
             self._client.dismiss(replica.job, replica.branch.name, self._dropped)
         self._dropped = None
         if replica.needs.missing(replica.spec, replica.needs.own):
-            # This leader lacks a feature itself, and only holds the log until it finds a successor.
+            # This leader lacks a needed feature itself. It only holds the log until it finds a
+            # successor, so it leaves the replacements to that successor.
             return False
         if unfit := [
             node for node in config.members if node != replica.node and self._may_lack(node, needs)
@@ -189,10 +199,10 @@ class GroupRepair:
     async def _replace(self, config: Config, unfit: list[NodeId]) -> None:
         """Make one change towards removing the `unfit` members, which may lack a needed feature.
 
-        Lost members are removed first. If a reachable member went first, the majority of the
-        smaller group might depend on a lost one, and no further change could be committed. For the
-        same reason, nothing is changed while a member is disconnected but does not count as lost
-        yet.
+        Lost members are removed first. If a reachable member were removed first, the smaller group
+        might need a lost member's vote for a majority, and no further change could be committed.
+        For the same reason, nothing is changed while a member is disconnected but does not count as
+        lost yet.
         """
         replica, now_s = self._replica, self._clock()
         if self._replacing_since_s is None:
@@ -284,8 +294,9 @@ class GroupRepair:
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # The job has come to need a feature that the peer lacks. The peer's replica is still
-            # empty, so it will stop by itself.
+            # While the request was under way, the job came to need a feature that the peer lacks,
+            # so the peer is not added. Its replica is still empty, and will therefore stop by
+            # itself.
             return
         may_change = replica.leads() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:

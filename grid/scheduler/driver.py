@@ -2,8 +2,8 @@
 
 The *driver* is the process that runs the script. It talks to the peer over a local channel, in the
 frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and passes each one to the
-part of the peer that handles it: calls go to the scheduler, requests for blobs and files go to the
-job's storage, and checkpoints go to `Checkpoints`.
+part of the peer that handles it: calls go to the scheduler, requests for files and blobs (data
+named by its hash) go to the job's storage, and checkpoints go to `Checkpoints`.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, 
     try:
         if stdin is not None:
             path, exchange = await place.data.path(stdin.id, stdin.size), place.spool.exchange
-            # An open descriptor would let a sandboxed script reach the stored blob despite the
-            # read-only mounts, so the script gets a copy.
+            # Through an open descriptor, a sandboxed script could modify the stored blob despite
+            # the read-only mounts. Such a script therefore gets a copy.
             if exchange.hostile:
                 path = await trio.to_thread.run_sync(shutil.copyfile, path, exchange.private_path())
             source = os.open(path, os.O_RDONLY)
@@ -105,7 +105,7 @@ async def serve_driver(
                         )
                     except OSError as error:
                         raise RefusedError(
-                            f"a page's file can't be taken: {error.strerror}"
+                            f"the file with its tasks' arguments can't be read: {error.strerror}"
                         ) from None
                     producer.handle(message, body)
                 case wire.Files() if checkpoints.files is not None:
@@ -138,22 +138,23 @@ async def serve_driver(
         return f"the driver broke the protocol: {error}"
     except OSError as error:
         driver.kill("disk")
-        return f"the job's data can't be kept: {error.strerror or error}"
+        return f"the job's data can't be stored: {error.strerror or error}"
     finally:
         producer.close()
     return (
-        "the driver broke the protocol: it sent what is no frame"
+        "the driver broke the protocol: it sent a malformed frame"
         if driver.why == "protocol"
         else ""
     )
 
 
 def killed(driver: Child, machine: str) -> str:
-    """Describe where the script's process was killed and how much memory it was using.
+    """Describe on which machine the script's process was killed, and how much memory it was using.
 
     Returns "" if the process exited by itself, or if the peer ended it for a reason other than
-    memory. When memory runs short, the kernel kills either the process or its fork server, which
-    takes the process with it. The peer's process pool may also kill it before the kernel does.
+    memory. When memory runs short, the kernel kills either the script's process or its parent (the
+    fork server), in which case the script's process dies too. The peer's process pool may also kill
+    the process before the kernel does.
     """
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
@@ -166,15 +167,16 @@ def killed(driver: Child, machine: str) -> str:
 async def start_again(
     replica: Replica, recorder: EventRecorder | None, what: str, why: str, times_max: int
 ) -> None:
-    """Resign as the job's leader, so that the script is restarted from the log.
+    """Resign as the job's leader, so that the script is restarted from the job's log.
 
-    Another machine takes over if there is one. The log counts the restarts for each cause `what`.
-    If this cause has occurred `times_max` times, this function returns without restarting.
-    Otherwise it waits until it is cancelled. `why` is shown to the user, unless it is empty.
+    Another machine takes over if one is available. `what` names the cause, and the log counts the
+    restarts for each cause. If this cause has occurred `times_max` times, this function returns
+    without restarting. Otherwise it waits until it is cancelled. `why` is shown to the user, unless
+    it is empty.
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:
-        recorder.tell(f"{what} {times}", why and f"{why}; it starts again")
+        recorder.tell(f"{what} {times}", why and f"{why}; the script is being restarted")
         with contextlib.suppress(NotLeadingError):
             await recorder.flushed()
         replica.resign()
@@ -183,12 +185,13 @@ async def start_again(
 
 
 def shared_bytes() -> int:
-    """Return how much memory a driver may share with this peer to pass it arguments.
+    """Return the number of bytes of shared memory in which a driver may pass arguments to this
+    peer.
 
     Arguments beyond that amount are passed in files.
     """
-    # The peer's own support matters here. A process that calls `grid.connect` may be able to create
-    # memfds that this peer can't open.
+    # The peer checks for memfd support itself, because a process that calls `grid.connect` may be
+    # able to create memfds that this peer can't open.
     if not has_memfd():
         return 0
     _, available = resources.machine_bytes()

@@ -1,15 +1,17 @@
 """Runs one job on its leader, from the job's specification to its outcome.
 
-The *leader* is the peer that runs the job's script. A `JobRun` opens the job's workspace, builds
-its scheduler, starts the script in a process called the *driver*, and serves the script's calls.
-When the script ends, the run stores the files that the script has left, and writes the outcome.
+The *leader* is the peer that runs the job's script. A `JobRun` opens the job's *workspace* (its
+folder, packages and processes on this machine), builds its scheduler, starts the script in a
+process called the *driver*, and serves the script's calls. When the script ends, the run stores the
+files that the script has left, and writes the outcome.
 
 A submitted job has a replicated log, and the run writes the job's events to this peer's replica of
-that log. If the log already has events, an earlier leader has died, and the script is *replayed* on
-the recorded results. A job from `grid.connect` has no log, and exists only on this peer.
+that log. If the log already has events, an earlier leader has died, and the script is *replayed*:
+it runs again, and its calls are answered with the recorded results. A job from `grid.connect` has
+no log, and exists only on this peer.
 
 - Whatever goes wrong, the job gets exactly one outcome, and that outcome is on disk before it is
-  reported. Only a run that has lost the leadership writes none, because its successor will.
+  reported. A run that has lost the leadership writes no outcome, because the next leader will.
 - The script writes its output to pipes of this peer, so the user sees exactly the output that is
   stored.
 """
@@ -81,11 +83,13 @@ LEFT_S = 600.0
 minute.
 """
 LOST_MAX = 10
-"""The script runs at most this many times on account of lost blobs. After that, a task fails if it
-needs a blob that no peer has any more.
+"""The maximum number of runs of the script when it is restarted to recompute lost blobs (stored
+data that no peer has any more). After that, a task that needs a lost blob fails.
 """
 KILLED_MAX = 3
-"""A job fails when its script has been killed this many times. Usually it needs too much memory."""
+"""A job fails when its script has been killed this many times. The usual cause is that the script
+needs too much memory.
+"""
 OUTPUT_LINGER_S = 2.0
 """Output is read for at most this long after the script's end, because a process that the script
 left behind may keep the pipes open.
@@ -154,8 +158,8 @@ class JobRun:
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The features that the job needs. If the job has a log, needs that arise later are only
-        there.
+        """The features that the job needs from the start. If the job has a log, any needs that
+        arise later are recorded only in the log.
         """
         self.copies: CopyManager | None = None
         """Keeps copies of the job's blobs on other peers. The peer sets it before it calls
@@ -164,7 +168,7 @@ class JobRun:
         self.abandoned = False
         """True once another peer leads the job."""
         self.ended = trio.Event()
-        """The code that applies the log's events sets this when the outcome is final."""
+        """Set by the code that applies the log's events, once the job's outcome is committed."""
         self.early: deque[tuple[PeerId, Message]] = deque()
         """The messages that arrived before the workspace was ready."""
         self.caller: Caller | None = None
@@ -195,12 +199,14 @@ class JobRun:
 
     @property
     def helpers(self) -> Helpers | None:
-        """The job's helpers, or None until the workspace is open."""
+        """The other peers that run the job's tasks, or None until the workspace is open."""
         return self._execution.helpers
 
     @property
     def key(self) -> bytes:
-        """The key to the job's sealed environment variables. It is empty without a replica."""
+        """The key that decrypts the job's environment variables. It is empty if the job has no
+        log.
+        """
         return self.replica.key if self.replica is not None else b""
 
     @property
@@ -262,8 +268,8 @@ class JobRun:
     ) -> Outcome:
         """Run the script, and write the outcome while the workspace is still open.
 
-        The user thus need not wait for the workspace's removal. If the disk is full, the outcome is
-        left to `run`, because removing the workspace frees the room that it needs.
+        The user thus need not wait for the workspace's removal. If the disk is full, `run` writes
+        the outcome afterwards instead, because removing the workspace frees space for the outcome.
         """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
@@ -277,7 +283,7 @@ class JobRun:
                 raise
             files: tuple[OutputFile, ...] = ()
             lost = (
-                f"the files that the script left are lost: keeping them took more than {LEFT_S:g} s"
+                f"the files that the script left are lost: storing them took more than {LEFT_S:g} s"
             )
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
@@ -291,18 +297,19 @@ class JobRun:
         if self._services.store.leave_free(limits.FREE_BYTES_MIN) >= limits.FREE_BYTES_MIN:
             await self._settle(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
-            why = outcome.error or "the disk is full: what files the script left are not kept"
+            why = outcome.error or "the disk is full: the files that the script left are not kept"
             self._ending = _Ending(FAILED, outcome.exit_code, why, "disk")
         return outcome
 
     async def _settle(self, outcome: Outcome) -> None:
-        """Make this the job's outcome, or a failure if it can't be written. Later calls do
-        nothing.
+        """Write `outcome` as the job's outcome. If it can't be written, write a failure instead.
+
+        Later calls do nothing.
         """
         try:
             await self._write_outcome(outcome)
         except Exception as error:
-            log.exception("job %s: its outcome can't be told", self.job.hex()[:8])
+            log.exception("job %s: its outcome can't be recorded", self.job.hex()[:8])
             why = f"the job's outcome can't be kept: {in_one_line(error)}"
             await self._write_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
 
@@ -337,7 +344,8 @@ class JobRun:
         outcome = self._final(outcome, {1: output.stdout.length, 2: output.stderr.length})
         try:
             write_file(self.folder / "outcome", codec.encode(outcome))
-        # Reporting an outcome that is not on disk would let it change when the peer restarts.
+        # An outcome that is not on disk could change when the peer restarts, so a failure is
+        # reported instead.
         except OSError as error:
             why = f"the job's outcome can't be written: {in_one_line(error)}"
             outcome = Outcome(
@@ -457,8 +465,8 @@ class JobRun:
         place: Workspace,
         nursery: trio.Nursery,
     ) -> None:
-        """Start writing events to the log, and start a replay if there is an earlier leader's
-        record.
+        """Start writing events to the log. If an earlier leader has recorded events, also start
+        replaying them.
         """
         copies = self.copies
         recorder = EventRecorder(
@@ -504,7 +512,9 @@ class JobRun:
             try:
                 helpers.handle(peer, message)
             except (PeerError, BadSignature, CodecError) as error:
-                log.debug("job %s: an early message is of no use: %s", self.job.hex()[:8], error)
+                log.debug(
+                    "job %s: ignoring an invalid early message: %s", self.job.hex()[:8], error
+                )
 
     async def find(self, blob: bytes) -> list[PeerId]:
         """Return the other peers that may have a blob of the job, the most likely ones first."""
@@ -516,8 +526,8 @@ class JobRun:
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
-        """Return True if a task that misses a blob on another peer should be retried instead of
-        failing.
+        """Return True if a task that could not obtain `blob` on another peer should be retried
+        instead of failing.
         """
         if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
             # If the job has a log, its next run will hand the task out again.
@@ -525,7 +535,9 @@ class JobRun:
         return self._execution.lost_blobs.runs_again(task, blob)
 
     async def _report_progress(self) -> None:
-        """Wake the job's followers when tasks make progress, at most 20 times a second."""
+        """Wake the commands that follow the job when tasks make progress, at most 20 times a
+        second.
+        """
         assert self.scheduler is not None
         while True:
             await self.scheduler.progress.park()
@@ -604,13 +616,14 @@ class JobRun:
         return Outcome(
             FAILED,
             128 + signal.SIGKILL,
-            f"{why}, as it was {KILLED_MAX - 1} times before",
+            f"{why}; it had already been killed {KILLED_MAX - 1} times",
             code="killed",
         )
 
     async def _keep_files(self, place: Workspace) -> tuple[tuple[OutputFile, ...], str]:
-        """Stop the script and store the files that it has left. Return them and an error text, or
-        "".
+        """Stop the script and store the files that it has left.
+
+        Return the files and an error message, which is "" if there was no error.
         """
         driver = self._execution.driver
         if driver is None:

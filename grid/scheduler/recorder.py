@@ -7,16 +7,16 @@ recorded as *stages* (the tasks of one `map` or one function) and *segments* (th
 of consecutive tasks).
 
 - Small results go into the log itself, up to a budget for each job. Other results are stored in
-  blobs, often several in one. A pure task's result is not stored if computing it again is cheaper
-  than copying it.
+  *blobs* (files named by their hashes), often several results in one blob. The result of a *pure*
+  task, which may safely run twice, is not stored if computing it again is cheaper than copying it.
 - An event whose bytes must first be stored in a blob holds back all later events. The script's
   output thus never enters the log before the results from which it was computed.
 - Recording a result never blocks and never fails. If the result can't be stored, for example
   because the disk is full, the event is recorded without the bytes, and a replay runs the task
   again.
 
-A job without a log, as with the embedded grid or `grid.connect`, uses the base class `Recorder`,
-which records nothing.
+A job without a log, as with a plain `python job.py` or `grid.connect`, uses the base class
+`Recorder`, which records nothing.
 """
 
 from __future__ import annotations
@@ -91,8 +91,8 @@ COPY_BYTES_PER_S: Final = 100e6
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
 """
 COPY_S: Final = 0.002
-"""The processor time that three peers spend on storing one range's results. It was measured with
-5,000 integers.
+"""The total processor time that three replicas spend on storing the results of one range of tasks.
+It was measured with a range whose results were 5,000 integers.
 """
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """One event holds at most this much of the script's output."""
@@ -101,8 +101,10 @@ OUTPUT_CHECK_BYTES: Final = 1 << 20
 must still be room for the job's outcome.
 """
 BLOBS_NAMED_MAX: Final = 1 << 16
-"""The events name at most this many blobs that tasks have stored. The count restarts with each
-leader and each checkpoint. Further blobs can't be recomputed if they are lost.
+"""The maximum number of blobs stored by tasks that are recorded in the log.
+
+The count restarts with each leader and each checkpoint. If an unrecorded blob is lost, it can't be
+recomputed, because the log doesn't say which task stored it.
 """
 PATIENT: Final = (
     StageOpened,
@@ -113,8 +115,8 @@ PATIENT: Final = (
     RangeCancelled,
     Noted,
 )
-"""The events that are not urgent. They may wait, and are written together with the next urgent
-one.
+"""The types of events that are not urgent. Such events may wait, and are written together with the
+next urgent event.
 """
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
 """A callback for each stored blob. It gets the blob's hash, its size, the seconds that computing it
@@ -143,9 +145,10 @@ class Recorder:
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
-        """Record segments from task `first` on, each as its number of tasks, its size and its hash.
+        """Record consecutive segments, of which the first starts at task `first`.
 
-        `data` holds their bytes if those are in memory.
+        Each item of `pieces` gives a segment's number of tasks, its size and its hash. `data` holds
+        the segments' bytes if they are in memory.
         """
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
@@ -259,7 +262,8 @@ class EventRecorder(Recorder):
             self._proposed += len(events)
         except NotLeadingError:
             self.lost = True
-        # `unpark_all` takes two microseconds even without waiters, and this runs for every event.
+        # Check for waiters first, because `unpark_all` takes two microseconds even without any, and
+        # this code runs for every event.
         if self._passed_on:
             self._passed_on.unpark_all()
 
@@ -372,9 +376,9 @@ class EventRecorder(Recorder):
             )
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
-        """Record that this peer leads `epoch`, and return the leaders that the log had before.
+        """Record that this peer leads the job in `epoch` (a numbered term of leadership).
 
-        `first` is the peer that led epoch 1.
+        Return the leaders that the log listed before. `first` is the peer that led epoch 1.
         """
         leaders = recorded_leaders(self._replica, first)
         if (self._me, epoch) not in leaders:
@@ -384,8 +388,10 @@ class EventRecorder(Recorder):
         return leaders
 
     def again(self, event: JobEvent) -> None:
-        """Record an event that the caller has built, such as an earlier result at its new
-        position.
+        """Record an event that the caller has built.
+
+        For example, a replay records an earlier result again if its task has a different index in
+        the new run.
         """
         self._append(event)
 
@@ -423,12 +429,13 @@ class EventRecorder(Recorder):
             self.length[2] += len(line)
 
     async def output(self, fd: int, data: bytes) -> None:
-        """Record output of the script, and wait while the log has too much that is uncommitted.
+        """Record output of the script, then wait until the log's uncommitted backlog is small
+        enough.
 
         Raises OSError if the output exceeds its limit or the disk is nearly full.
         """
         if self.length[fd] + len(data) > limits.LOG_BYTES_MAX:
-            raise OSError(errno.EFBIG, f"it is more than {limits.LOG_BYTES_MAX >> 20} MiB")
+            raise OSError(errno.EFBIG, f"it is larger than {limits.LOG_BYTES_MAX >> 20} MiB")
         is_due = (
             self.length[fd] // OUTPUT_CHECK_BYTES
             < (self.length[fd] + len(data)) // OUTPUT_CHECK_BYTES
@@ -460,9 +467,10 @@ class EventRecorder(Recorder):
     async def end(self, outcome: bytes, shown: bytes = b"") -> None:
         """Record the job's outcome, and wait until it is committed.
 
-        If this history of the job is a provisional branch, this first waits until the branch is
-        confirmed, because a rival branch could reach another outcome. Raises NotLeadingError if the
-        leadership is lost, in which case the outcome may or may not have been committed.
+        If the job has lost most of its replicas, the survivors continue it in a provisional branch
+        of the log. A rival branch could reach a different outcome, so this method first waits until
+        the branch is confirmed. Raises NotLeadingError if the leadership is lost, in which case the
+        outcome may or may not have been committed.
         """
         while self._replica.job_state.provisional is not None and not self.lost:
             await self._replica.progress.park()
@@ -559,7 +567,9 @@ class EventRecorder(Recorder):
         total = sum(item.size for item in items)
         try:
             if total > self._store.pins.room_bytes(self.owner, self._store.quota_bytes):
-                raise StoreFull(self._store.root, total, "the job has had its share")
+                raise StoreFull(
+                    self._store.root, total, "the job has used up its share of the store"
+                )
             if len(items) == 1 and isinstance(body := items[0].body, FileSlice) and body.whole:
                 name = Path(self._spool.link(body.file.path))
                 blob = bytes(
@@ -571,7 +581,7 @@ class EventRecorder(Recorder):
                 parts = [payloads.read(item.body) for item in items]
                 blob = bytes(await self._store.put(*parts, durable=True, owner=self.owner))
         except (OSError, StoreFull) as error:
-            log.warning("results can't be kept for a later leader: %s", error)
+            log.warning("results can't be stored for a later leader: %s", error)
             return [None] * len(items)
         finally:
             for item in items:

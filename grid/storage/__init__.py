@@ -16,7 +16,7 @@ Other data of a job:
 - `payload.py` holds the pickled arguments and results of tasks.
 - `exchange.py` safely passes files between a job's processes and the peer.
 - `nested_calls.py` keeps a remote task's messages in order while their data is downloaded.
-- `job_output.py` holds what the job has printed, for commands that follow it.
+- `job_output.py` holds the job's printed output, for commands such as `grid logs -f`.
 
 File utilities:
 

@@ -43,8 +43,8 @@ MEASURED_BYTES_MIN: Final = 64 << 10
 mostly reflects latency.
 """
 ASKED_S: Final = 2.0
-"""The limit on a peer's unanswered requests, expressed as the time needed to copy them. Data that
-tasks need then waits at most this long behind copies.
+"""The limit on the data in a peer's unanswered requests, expressed as the time needed to copy that
+data. A download that a task needs is then delayed by copying for at most this long.
 """
 RESULT_COPIES: Final = 2
 """The number of copies of a result that took longer to compute than to copy. With two, any one
@@ -67,8 +67,8 @@ with the backlog.
 ASKS_MAX: Final = 64
 """The limit on unanswered requests to all peers together. Each blob counts as one request."""
 ASKS_PER_PEER_MAX: Final = 16
-"""The limit on unanswered requests to one peer. They fit into one message, and are enough to hide
-its round trip.
+"""The limit on unanswered requests to one peer. This many requests fit into one message, and keep
+the peer busy during a round trip.
 """
 ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
 """The limit on the total size of the unanswered requests to one peer. A single blob may be
@@ -83,7 +83,7 @@ COPY_TIMEOUT_BYTES_PER_S: Final = 1e6
 lower, that is used instead.
 """
 BLOB_PAUSE_S: Final = 30.0
-"""The time before a peer is asked again for a blob that it refused or did not answer for."""
+"""The time before a peer is asked for the same blob again, after it refused or did not answer."""
 PEER_PAUSE_S: Final = 0.5
 """The time before a peer that has refused a request is asked for any other blob. It doubles with
 each consecutive refusal.
@@ -188,8 +188,9 @@ class CopyPlan:
     # ---- peers ----
 
     def up(self, peer: PeerId) -> None:
-        """Record that a peer has connected. The blobs that it may still have from before are
-        examined again.
+        """Record that a peer has connected.
+
+        The peer may still have blobs from an earlier connection, so those blobs are planned again.
         """
         if peer not in self._peers:
             self._peers[peer] = _Peer()
@@ -291,8 +292,8 @@ class CopyPlan:
         if len(blob.unconfirmed) >= HOLDERS_MAX:
             del blob.unconfirmed[next(iter(blob.unconfirmed))]
         if not self._sources(blob):
-            # The peers that refused the blob had no source until this one, so they may be asked
-            # again.
+            # This peer is the blob's first source. Peers that refused the blob earlier had nowhere
+            # to download it from, so they may be asked again.
             blob.paused.clear()
         blob.unconfirmed[peer] = None
         self._known_at.setdefault(peer, {})[name] = None
@@ -339,7 +340,8 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        # The peer is not paused if it had no source when it was asked and has one by now.
+        # The peer is not paused if the blob had no source at the time of the request but has one
+        # now, because a new request may succeed.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
         self._requeue(name)

@@ -50,8 +50,8 @@ if TYPE_CHECKING:
     from grid.storage.loans import Loans
 
 REQUESTS_MAX = 4096
-"""The limit on one job's unanswered requests. Each thread of a process makes one request at a
-time.
+"""The limit on one job's unanswered requests. Each thread makes one request at a time, so only a
+job with thousands of threads reaches the limit.
 """
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
@@ -79,7 +79,7 @@ def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
     try:
         return decoder.decode(message.header)
     except ValueError as error:
-        raise RefusedError(f"not a frame: {error}") from None
+        raise RefusedError(f"a forwarded frame is malformed: {error}") from None
 
 
 class Quota(NamedTuple):
@@ -188,9 +188,9 @@ class JobData:
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
         """Store a blob for the job, and return its name.
 
-        If `path` is not empty, that file is moved into the store. The file must already be in the
-        peer's private folder. Otherwise `data` is stored. Raises BlobLostError if the store is
-        full, and OSError.
+        If `path` is empty, `data` is stored. Otherwise the file at `path` is moved into the store,
+        and it must already be in a folder that only the peer can access. Raises BlobLostError if
+        the store is full, and OSError if the disk fails.
         """
         try:
             if path:
@@ -233,7 +233,8 @@ class JobData:
                     f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
                 )
                 raise RefusedError(
-                    f"{what}: call grid.discard on what it no longer needs, or {more} there"
+                    f"{what}: call grid.discard on data that it no longer needs, "
+                    f"or {more} on that machine"
                 )
         self._coming_bytes += size
         try:
@@ -261,7 +262,7 @@ class JobData:
         try:
             if self._requests > REQUESTS_MAX:
                 raise RefusedError(
-                    f"the job waits for more than {REQUESTS_MAX} answers of one machine: "
+                    f"the job has more than {REQUESTS_MAX} unanswered requests on one machine: "
                     "use fewer threads"
                 )
             match message:
@@ -319,7 +320,8 @@ class JobData:
         blob = BlobId(bytes.fromhex(wanted.ref))
         if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
             raise FileNotFoundError(
-                f"blob {wanted.ref[:12]} was given to grid.discard: call that after its last use"
+                f"blob {wanted.ref[:12]} was given to grid.discard: "
+                "discard a blob only after its last use"
             )
         holders = [PeerId(bytes.fromhex(peer)) for peer in wanted.holders[: limits.HOLDERS_MAX]]
         whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
@@ -361,8 +363,10 @@ class JobData:
         return await self.inputs.materialize(name)
 
     def release(self, needed: Container[bytes]) -> None:
-        """Release all of the job's blobs that are not in `needed`. This is called after the job has
-        made a checkpoint.
+        """Unpin all of the job's blobs that are not in `needed`.
+
+        This is called after the job has made a checkpoint, which makes most earlier blobs
+        unnecessary.
         """
         self.store.trim(self.owner, needed)
         self.delete(self.loans.release(needed) if self.loans is not None else ())
@@ -393,8 +397,8 @@ class JobData:
                 self.counts.freed.pop(blob, None)
 
     def delete(self, blobs: Iterable[bytes]) -> None:
-        """Release these blobs, and delete each from this peer's store unless another owner has
-        pinned it.
+        """Unpin these blobs, and delete each from this peer's store unless it is also pinned for
+        another job or purpose.
         """
         for blob in map(BlobId, blobs):
             if self.exchange is not None:

@@ -67,8 +67,10 @@ class JobLog:
             return RangeSet([(0, self.length)] if self.length else [])
 
     def _save_missing(self) -> None:
-        """Save the list of gaps for the next start. Errors are ignored, because on a full disk the
-        end of the output is missing anyway.
+        """Save the list of gaps, so that it survives a restart of the peer.
+
+        Errors are ignored. The likely cause is a full disk, in which case the end of the output
+        could not be stored either.
         """
         with contextlib.suppress(OSError):
             if self._missing:
@@ -114,8 +116,8 @@ class JobLog:
     def shorten(self, length: int) -> None:
         """Cut the stream to `length` bytes.
 
-        This is needed when the rest came from a branch of the job, a separate history after a
-        network split, that this peer has abandoned.
+        After a network split, a job can have several separate histories, called branches. When this
+        peer abandons a branch, the output that came from that branch must be removed.
         """
         if length < self.length:
             with contextlib.suppress(OSError):
@@ -202,7 +204,8 @@ class JobOutput:
         self.outcome: Outcome | None = None
         self.held_from: tuple[int, int] | None = None
         """The positions in stdout and stderr from which output is withheld from users, or None if
-        all output is shown.
+        all output is shown. Output is withheld while it comes from a branch that may still be
+        abandoned (see `JobLog.shorten`).
         """
         self.filling: bytes | None = None
         """The id of the job's history (its branch) for which gaps in the output are being fetched

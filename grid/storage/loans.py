@@ -76,7 +76,8 @@ class Loans:
                 self._end_deleted()
                 try:
                     self._change(blob, source, lambda: os.link(source, path))
-                # A hard link is impossible if the store is on another file system.
+                # A hard link is impossible if the store is on another file system, so the file is
+                # copied.
                 except OSError:
                     await trio.to_thread.run_sync(shutil.copyfile, source, path)
                 self._loans[blob] = _Loan(source, inode)
@@ -99,7 +100,7 @@ class Loans:
         """
         loan = self._loans.get(blob)
         if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
-            raise ValueError(f"blob {blob.hex()[:12]} can't get that name")
+            raise ValueError(f"can't create a link named {name!r} to blob {blob.hex()[:12]}")
         path = self.folder / (blob.hex() + wire.NAMES_SUFFIX) / name
         path.parent.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):
@@ -153,6 +154,6 @@ def _changed_ns(path: Path) -> int:
     try:
         return path.stat().st_ctime_ns
     except OSError:
-        # This differs from every real ctime, and from the -1 that `Holdings.stamp` returns for a
-        # missing file.
+        # This value must never match a recorded ctime. It therefore differs from every real ctime,
+        # and also from the -1 that `Holdings.stamp` returns for a missing file.
         return -2

@@ -16,8 +16,8 @@ PREFIX_BYTES: Final = 6
 is that an unneeded blob is not deleted.
 """
 PACKED_BYTES_MAX: Final = 768 << 10
-"""The size of the largest encoded set that is sent, which holds 131,072 blobs. If a job needs more,
-no message is sent and the other peers keep all its blobs.
+"""The maximum size of an encoded set, which is enough for 131,072 blobs. If a job needs more blobs,
+the set is not sent, and the other peers keep all of the job's blobs.
 """
 
 

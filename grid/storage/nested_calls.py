@@ -46,8 +46,8 @@ class Relays:
         """Create empty queues.
 
         `deliver` is called with the sending peer, the message, and the path of the downloaded body
-        if there is one. `fail` is called with the peer, the task's token and a reason when a frame
-        is lost, so that the task cannot continue.
+        if there is one. If a frame is lost, its task cannot continue, and `fail` is called with the
+        peer, the task's token and a reason.
         """
         self._data = data
         self._deliver = deliver
@@ -73,7 +73,7 @@ class Relays:
         if len(waiting) < WAITING_MAX:
             waiting.append(message)
         else:
-            self._lose(key, "it sent more than its peer could take in")
+            self._lose(key, "too many of the task's messages are waiting for a download")
 
     def forget(self, peer: PeerId, token: int) -> None:
         """Drop the queued frames of a task that has ended."""

@@ -47,7 +47,7 @@ class Fetches:
         return (work for waiting in self._waiting.values() for work in waiting.works)
 
     def add(self, held: HeldSegment, work: TaskRange) -> None:
-        """Park a range until its segment is here, and start the download if it isn't running."""
+        """Make the tasks in `work` wait for their segment, and start its download if necessary."""
         if held not in self._waiting:
             self._waiting[held] = _Waiting()
             self._nursery.start_soon(self._prepare, held)
@@ -63,7 +63,8 @@ class Fetches:
     def take(self, count: int, can_run: Callable[[int], bool]) -> list[TaskRange]:
         """Remove and return up to `count` waiting tasks, newest first, for another peer to run.
 
-        That peer already has their arguments. `can_run(stage)` says whether it can run a stage.
+        That peer must already have their arguments. `can_run(stage)` says whether the peer can run
+        the tasks of a stage (one `map`, for example).
         """
         taken: list[TaskRange] = []
         for waiting in reversed(self._waiting.values()):
@@ -82,8 +83,8 @@ class Fetches:
                 held.ready = held.body is not None
         finally:
             del self._waiting[held]
-        # If the download failed, the ranges are discarded. This peer then stops claiming them in
-        # its heartbeats, so the job's leader assigns them again.
+        # If the download failed, the ranges are discarded. They then disappear from the heartbeats
+        # in which this peer lists its tasks, so the job's leader assigns them again.
         self._done(waiting.works if held.ready or waiting.scope.cancelled_caught else [])
 
 

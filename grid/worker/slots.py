@@ -131,7 +131,8 @@ class Slots:
         least = min(map(_BUSY, waiting)) if waiting else 0
         for runner in waiting:
             # A worker that always has its next batch queued never frees its slot. Only the jobs
-            # with the fewest slots may queue ahead, so that they can gain slots from the others.
+            # that use the fewest slots may therefore queue ahead. The other jobs' workers then free
+            # their slots, which evens out the shares.
             if runner.busy <= least:
                 _guarded(runner, runner.feed_ahead)
 
@@ -153,7 +154,8 @@ class Slots:
                 self._end_idle_workers(now_s)
 
     def _end_idle_workers(self, now_s: float) -> None:
-        # This loop is not part of `watch`, where its variable would keep the last job in memory.
+        # This loop has its own method because `watch` never returns. There, the loop variable would
+        # keep the last runner, and with it an ended job's data, in memory.
         for runner in self.runners:
             _guarded(runner, runner.end_idle_workers, now_s)
 

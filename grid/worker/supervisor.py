@@ -77,7 +77,9 @@ class WorkerSupervisor:
         self.reruns: list[TaskRange] = []
         """The tasks that are each waiting for a fresh worker after running out of memory."""
         self.was_tainted = False
-        """True once a worker has reported that a task modified a stored object (`wire.Tainted`)."""
+        """True once a worker has reported that a task modified an object from `grid.put`, which the
+        worker's tasks share (see `wire.Tainted`).
+        """
         self.last_progress_s = trio.current_time()
         """The time at which a worker last reported a task, on trio's clock."""
         self._runner = runner
@@ -101,7 +103,8 @@ class WorkerSupervisor:
             self.start_worker(worker.gpu, work)
 
     def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
-        # The task is missing from the list if it was dropped while its worker started.
+        # The task is missing from the list if it was dropped (cancelled, or finished elsewhere)
+        # while its worker was starting.
         if work is not None and work in self.reruns:
             self.reruns.remove(work)
             self._runner.rerun(work, worker)
@@ -219,8 +222,9 @@ class WorkerSupervisor:
         self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._runner.scheduler.failure(bundle.stage, message, data)
-        # The worker was already being killed, but ran this task before the signal arrived. Its slot
-        # is reserved for the earlier task's rerun, so this task goes back to the queue.
+        # The worker is already being killed, but it ran this task before the signal arrived. If a
+        # previous task also ran out of memory, that task's rerun has taken over the worker's slot.
+        # This task therefore goes back to the queue.
         elif worker.retired:
             self._requeue(bundle, message.index, message.index + 1)
         else:
@@ -231,8 +235,9 @@ class WorkerSupervisor:
 
     def _returned(self, worker: WorkerHandle, message: wire.Returned) -> None:
         """Queue the tasks that a worker has handed back without starting them."""
-        # A negative `lo` returns the whole bundle. A worker that keeps a part of the bundle still
-        # maps the arguments, and sends `wire.Unmapped` when it has finished.
+        # A negative `lo` returns the whole bundle, so the shared memory with the bundle's arguments
+        # can be reused at once. A worker that keeps a part of the bundle still maps that memory,
+        # and sends `wire.Unmapped` when it has finished.
         if message.lo < 0:
             worker.unmapped(message.bundle, clean=True)
         bundle = worker.bundles.get(message.bundle)
@@ -273,11 +278,14 @@ class WorkerSupervisor:
     def _ended(self, worker: WorkerHandle) -> None:
         """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""
         for number in list(worker.lent):
-            # The memory is not clean, because processes that the worker forked may still map it.
+            # Release the shared memory that holds the bundle's arguments. `clean=False` prevents
+            # its reuse, because processes that the worker forked may still map it.
             worker.unmapped(number, clean=False)
         if worker.has_nested_calls:
             self._runner.scheduler.relay_closed(worker)
-        # In both cases this peer stops claiming the tasks, so the leader reassigns them.
+        # The tasks are not queued again if the runner is closed, or if the worker was killed in
+        # order to give its task back to the job's leader. They then disappear from the heartbeats
+        # in which this peer lists its tasks, so the leader reassigns them.
         if self._runner.closed or worker.child.why == "given back":
             return
         index, _ = worker.child.progress()
@@ -297,8 +305,8 @@ class WorkerSupervisor:
             self._rerun_in_fresh_worker(worker, culprit, index)
         elif culprit is not None:
             self._runner.scheduler.failure(culprit.stage, worker.death(culprit, index), b"")
-        # The worker died outside any task. If that keeps happening, its first task must fail
-        # eventually, or the job would start new workers forever.
+        # The worker died outside any task. If that keeps happening, the first task that was sent to
+        # the worker must eventually fail. Otherwise the job would start new workers forever.
         elif bundles and blamed:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:

@@ -320,7 +320,7 @@ class SimPool:
     ) -> SimProcesses:
         """See `WorkerPool.open_job`."""
         if self._nursery is None:
-            raise WorkerStartError("the pool does not run")
+            raise WorkerStartError("the worker pool is not running")
         self.before("workspace")
         job = SimProcesses(self, setup, self._nursery)
         self._jobs.append(job)

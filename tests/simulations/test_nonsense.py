@@ -209,5 +209,7 @@ def test_an_outcome_that_can_not_be_told_is_a_failure_for_all_who_follow(
     report = world.run(SCENARIO, 1, make=make)
     assert made[0].told == ["the job's outcome can't be kept: ValueError: too much"] * 3
     assert [
-        each for each in report.violations if "can't be told" not in each and "job 0" not in each
+        each
+        for each in report.violations
+        if "can't be recorded" not in each and "job 0" not in each
     ] == []

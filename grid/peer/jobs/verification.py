@@ -81,8 +81,8 @@ class Verification:
         count = count_independent_owners((chains[peer] for peer in runners), self.membership.owner)
         if all(chains.values()) and count < mode.quorum:
             text = (
-                f"too few owners: --verify {verify} needs machines of {mode.quorum} owners, and this "
-                f"grid has {count} for this job"
+                f"too few owners: --verify {verify} needs machines of {mode.quorum} owners, and "
+                f"this grid has {count} for this job"
             )
             text += f"; in quarantine: {self.names(barred)}" if barred else ""
             refusals = [reason["text"] for reason in access.explain(spec)]

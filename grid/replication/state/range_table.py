@@ -3,12 +3,12 @@
 `records.py` uses these tables to store the arguments and results of a job's tasks. Each row covers
 a range [lo, hi), and has seven integer columns and an optional payload of bytes.
 
-A row's values must be valid for every part of its range. Splitting a row therefore copies the
-values unchanged. Adjacent rows are never merged.
+When a row is split, both parts get its values unchanged. A row's values must therefore be valid for
+every part of its range. Adjacent rows are never merged.
 
-A job can have a million rows, and one Python object per row would take ten times as much memory.
-The rows are therefore stored in blocks of integer arrays. A row takes about 80 bytes, and a change
-takes O(log n + BLOCK_ROWS_MAX + rows affected) time.
+A job can have a million rows, so the rows are stored in blocks of integer arrays. One Python object
+per row would take ten times as much memory. A row takes about 80 bytes, and a change takes O(log n
++ BLOCK_ROWS_MAX + rows affected) time.
 """
 
 from __future__ import annotations

@@ -2,17 +2,17 @@
 
 The *leader* is the peer that runs the job's script, and a *helper* is any other peer that runs
 tasks of the job. Work is distributed by stealing. An idle peer (the *thief*) asks for tasks and
-receives a signed *grant*. It then sends heartbeats, results, and the text that its tasks print. The
-daemon passes all these messages to the job's `Helpers` object.
+receives a *grant*, which is a signed list of tasks. The thief then sends heartbeats, results, and
+the text that its tasks print. The daemon passes all these messages to the job's `Helpers` object.
 
 - Each leadership has a number, its *epoch*. Requests for tasks and heartbeats count only if they
   name the current epoch. A signed message counts only if its sender signed it.
+- A heartbeat *claims* (lists) all tasks that the helper holds. The leader replies with those that
+  are not needed any more. Tasks that no helper claims run again (`grid.scheduler.tasks.claims`).
 - Results, failures, claims, prints and calls count only for tasks that their sender was granted
   (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
   also sends the peer a `Poke` when new tasks arrive.
-- A heartbeat lists all tasks that the helper holds. The leader replies with those that are not
-  needed any more. Tasks that no helper lists run again (`grid.scheduler.tasks.claims`).
 """
 
 from __future__ import annotations
@@ -82,21 +82,29 @@ class HelperPolicy:
     """Returns False if this peer may have lost the leadership, for example while its machine was
     suspended. It is asked before tasks are granted and before results are accepted."""
     is_barred: Callable[[PeerId], bool] = lambda peer: False
-    """Returns True if a peer is quarantined from all jobs of this job's owner."""
+    """Returns True if a peer is quarantined, which bars it from all jobs of this job's owner
+    because it has returned a wrong result.
+    """
     lacks_feature: Callable[[PeerId], bool] = lambda peer: False
     """Returns True if a peer lacks a feature that the job needs. Such a peer may hold no tasks."""
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
     open_gate: Callable[[GateContext], ResultGate] = lambda context: OpenGate(context.scheduler)
-    """Builds the gate through which the job's results pass."""
+    """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
+    gate checks them first.
+    """
 
 
 ALLOW_ALL = HelperPolicy()
 
 
 class _Declarations:
-    """Signs each stage's declaration once. A helper needs it to run tasks of the stage."""
+    """Signs each stage's declaration once.
+
+    A stage is the set of tasks of one `map` or one submitted function. Its declaration names the
+    function and the options, which a helper needs in order to run the tasks.
+    """
 
     def __init__(self, scheduler: Scheduler, identity: Identity, epoch: int) -> None:
         self._scheduler = scheduler
@@ -195,7 +203,7 @@ class Helpers:
     # ---- stealing ----
 
     def is_set_up(self, peer: PeerId) -> bool:
-        """Return True if a peer's heartbeats show that it has opened a workspace for the job."""
+        """Return True if a peer's heartbeats show that it is set up to run the job's tasks."""
         return peer in self._known and peer not in self.reasons
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
@@ -208,8 +216,8 @@ class Helpers:
             return Nothing()
         if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            # A peer that has asked before was caught by this very job, which has reported that
-            # already.
+            # If the peer has asked for tasks before, its wrong result was found in this very job.
+            # The user has then been notified already.
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
@@ -230,10 +238,13 @@ class Helpers:
         )
 
     async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
-        """Grant a peer its share of the queue, or else second copies of late tasks."""
+        """Grant a peer its share of the queue, or else duplicates of tasks that are running
+        late.
+        """
         runner = self.scheduler.runner
-        # While fetching large results takes longer than the rest of the queue would take here,
-        # further results from helpers would arrive too late to be of use.
+        # The leader may be behind with downloading large results from helpers. If that backlog
+        # takes longer than running the rest of the queue locally, further results from helpers
+        # would arrive too late to be of use, so no queued tasks are granted.
         if self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
             found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
             if found is not None:
@@ -244,7 +255,7 @@ class Helpers:
         return await self.granter.give(thief, steal, copies) if copies else None
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
-        """Return some helpers that have queued tasks, and that `thief` can ask for them."""
+        """Return some helpers that have queued tasks, so that `thief` can ask them for work."""
         if not self.scheduler.gate.allows_referrals:
             return ()
         return self._referrals.choose(
@@ -263,10 +274,10 @@ class Helpers:
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
 
     def poke(self) -> None:
-        """Tell waiting peers that there are tasks.
+        """Notify waiting peers that there are tasks.
 
-        Only as many peers are poked as tasks are queued, plus the peers that have the data for a
-        task.
+        At most one peer is notified for each queued task. In addition, every waiting peer that
+        already has a queued task's data is notified.
         """
         if not self._idle.parked:
             return
@@ -282,7 +293,9 @@ class Helpers:
 
     def _check_epoch(self, epoch: int) -> None:
         if epoch != self.epoch:
-            raise FencedError(f"epoch {epoch} is not this leader's {self.epoch}")
+            raise FencedError(
+                f"the message names epoch {epoch}, but this leader's epoch is {self.epoch}"
+            )
 
     # ---- messages ----
 
@@ -312,7 +325,7 @@ class Helpers:
                 self._claims(peer, message)
             case Completed(signed=signed):
                 if not self._policy.may_lead():
-                    raise FencedError("this peer leads the job no more")
+                    raise FencedError("this peer has stopped leading the job")
                 self._completions.take(peer, signed)
             case Printed(lines=lines, dropped_bytes=dropped):
                 lines = tuple(
@@ -323,8 +336,8 @@ class Helpers:
                 if dropped > 0 and lines:
                     stage, index, _, _ = lines[-1]
                     text = (
-                        f"({dropped} bytes of prints on peer {peer.hex()[:8]} were left out: "
-                        "too many a second)\n"
+                        f"({dropped} bytes of output on peer {peer.hex()[:8]} were left out: "
+                        "its tasks print too fast)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):
@@ -340,7 +353,7 @@ class Helpers:
             case RelayClosed(token=token):
                 self._calls.forget(peer, token)
             case _:
-                raise RefusedError(f"a leader takes no {type(message).__name__}")
+                raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
 
     def _claims(self, peer: PeerId, message: Claims) -> None:
         """Handle a helper's heartbeat."""
@@ -384,27 +397,28 @@ class Helpers:
 
     def _over(self, message: Claims) -> Iterator[tuple[int, tuple[Range, ...]]]:
         """Yield the tasks in a heartbeat that are already cancelled or finished, by stage."""
-        # If a stage is listed twice, `Granted.sift` has validated only its last entry.
+        # `dict` keeps only the last entry of a stage that is listed twice. That is the only entry
+        # that `Granted.sift` has validated.
         for stage, ranges in dict(message.held).items():
             if self.scheduler.is_dropped(stage):
                 yield stage, ranges
-            # After a change of leader, the restarted script may not have opened this stage again
-            # yet.
+            # An unknown stage is skipped, because after a change of leader the restarted script may
+            # not have opened the stage again yet.
             with suppress(RefusedError):
                 settled = self.scheduler.ledger.stage(stage).settled
                 if parts := tuple(part for held in ranges for part in settled.intersect(*held)):
                     yield stage, parts
 
     def _speculate(self, now_s: float) -> None:
-        """Look for late tasks, and offer copies of them to this machine and to the waiting
-        peers.
+        """Look for tasks that are running late, and offer duplicates of them to this machine and to
+        the waiting peers.
         """
         if self._speculator.sweep(now_s, self._completions.sweep()):
             self._copy_here()
             self.poke()
 
     def _copy_here(self) -> None:
-        """Run copies of late tasks on this machine, if it has idle slots."""
+        """Run duplicates of late tasks on this machine, if it has idle slots."""
         runner, slots = self.scheduler.runner, self.scheduler.runner.slots
         if (
             self._speculator.late
@@ -444,8 +458,9 @@ class Helpers:
     # ---- housekeeping ----
 
     def lost(self, peer: PeerId) -> None:
-        """Forget a peer whose connection has ended. Its tasks run again unless it claims them
-        again.
+        """Forget a peer whose connection has ended.
+
+        The peer's tasks run again, unless it reconnects and claims them.
         """
         self.scheduler.claims.lose(peer)
         self.granter.lost(peer)

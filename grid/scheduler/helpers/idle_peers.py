@@ -46,7 +46,9 @@ class IdlePeers:
 
     @property
     def pause_ms(self) -> int:
-        """The pause between a peer's requests that keeps the total rate within its limit."""
+        """The pause that each idle peer should make between its requests, so that the requests of
+        all idle peers together stay within `THIEVES_PER_S_MAX`.
+        """
         return 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
 
     def unpark_oldest(self, count: int) -> list[PeerId]:

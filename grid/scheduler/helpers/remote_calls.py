@@ -1,9 +1,12 @@
-"""Serves tasks that run on helpers and make calls themselves, such as a task that calls `map`.
+"""Serves tasks that run on other peers and make calls themselves, such as a task that calls `map`.
 
-Only the job's leader can open a stage, which is the set of tasks of one `map` or of one submitted
-function. A helper therefore forwards the frames of such a task to the leader in `Relay` messages,
-and names the task's process by a token. This module runs on the leader. It passes those frames to
-the scheduler, and sends the scheduler's answers back the same way.
+The job's *leader* is the peer that runs its script, and the other peers that run its tasks are
+*helpers*. Only the leader can open a stage, which is the set of tasks of one `map` or of one
+submitted function. A helper therefore forwards the messages (frames) of a calling task to the
+leader, wrapped in `Relay` messages. A number called the token identifies the task's process.
+
+This module runs on the leader. It passes those frames to the scheduler, and sends the scheduler's
+answers back the same way.
 """
 
 from __future__ import annotations
@@ -34,11 +37,11 @@ class RemoteCalls:
         self._relays = Relays(data, self._serve, self.end)
 
     async def run(self) -> None:
-        """Fetch the bodies that are too large for a message, until cancelled."""
+        """Download the frame bodies that are too large to fit into a message, until cancelled."""
         await self._relays.run()
 
     def take(self, peer: PeerId, message: Relay) -> None:
-        """Take a frame that a helper has forwarded. It is served once its body is here."""
+        """Accept a frame that a helper has forwarded. It is served once its body has arrived."""
         self._relays.take(peer, message)
 
     def forget(self, peer: PeerId, token: int) -> None:
@@ -54,11 +57,15 @@ class RemoteCalls:
     def lose(self, peer: PeerId) -> None:
         """Cancel the calls of all tasks on a peer whose connection has ended."""
         for token in sorted({*self._scheduler.close_children(peer), *self._relays.lose(peer)}):
-            # If the peer has not noticed the broken connection, its task would wait for ever.
+            # The peer may not have noticed the broken connection. Without this message, its task
+            # would wait forever.
             self._outgoing.post(peer, RelayClosed(self._scheduler.job, token, "dropped"))
 
     def _serve(self, peer: PeerId, message: Relay, path: Path | None) -> None:
-        """Pass a frame to the scheduler. `path` holds its body if the message does not."""
+        """Pass a frame to the scheduler.
+
+        `path` is the file with the frame's body, or None if the body is in the message.
+        """
         scheduler, token = self._scheduler, message.token
         frame = relayed(message, wire.from_child_decoder)
         if isinstance(frame, wire.Stage):

@@ -2,9 +2,9 @@
 
 When a job's leader dies, the new leader runs the script again from the start, and the script prints
 everything again. This module drops as many bytes as were already shown, and compares them with the
-earlier output. Output that was shown can't be taken back. If the new output differs, it therefore
-resumes at the start of its next full line, and `differs` is set so that the caller can notify the
-user.
+earlier output. Output that was shown can't be taken back, even if the new output differs from it.
+In that case, showing resumes at the start of the next full line of the new output, and `differs` is
+set so that the caller can notify the user.
 
 This module does no I/O.
 """

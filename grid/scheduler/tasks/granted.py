@@ -1,13 +1,14 @@
 """Tracks which tasks each helper was granted, so that the job's leader can ignore other reports.
 
-A *helper* is a peer that runs tasks for the leader, and a *grant* is a signed handover of tasks. A
-helper may claim a task or report its result only if it was granted that task.
+A *helper* is a peer that runs tasks for the leader, and a *grant* is a signed handover of tasks. In
+its heartbeats, a helper *claims* (lists) the tasks that it holds. It may claim a task or report the
+task's result only if it was granted that task.
 
 The leader knows the grants that it made itself. A helper may also have got tasks from another
-helper or from an earlier leader. It then proves this with a chain of grants
+helper or from an earlier leader. The helper then proves this with a chain of grants
 (`grid.protocol.grant_chain`). The job's log says which peers have been leaders. An earlier leader's
-grant is valid only for stages that were in the log when the current leader took over, so that a
-former leader can't grant itself tasks of later stages.
+grant is valid only for stages (groups of tasks, such as one `map`) that were in the log when the
+current leader took over, so that a former leader can't grant itself tasks of later stages.
 
 This module does no I/O.
 """
@@ -26,8 +27,8 @@ from grid.protocol.messages import Ranges
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3
-"""A helper must drop tasks that it has claimed without a grant in this many heartbeats in a row. It
-gets this much time because its proofs may arrive late after a reconnection.
+"""A helper must drop tasks that it has claimed without a grant in this many heartbeats in a row.
+The helper gets this much time because its chains of grants may arrive late after a reconnection.
 """
 
 Held = Sequence[tuple[int, Ranges]]
@@ -61,8 +62,8 @@ class Granted(GrantTable):
     def allows(self, peer: PeerId, stage: int, lo: int, hi: int) -> bool:
         """Return True if the peer may report on tasks [lo, hi) of the stage.
 
-        The leader itself always may. If it got the tasks while it was still a helper, it checked
-        its grants then.
+        The leader itself may always report. If it got the tasks while it was still a helper, it
+        checked their grants at that time.
         """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 

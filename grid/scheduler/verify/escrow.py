@@ -1,12 +1,14 @@
-"""Holds a peer's results back until the checks around them have passed, in a job with `--verify`.
+"""Holds a peer's results back until spot checks of that peer have passed, in a job with `--verify`.
 
-Only a sample of a trusted peer's results is checked, so a liar is caught some results after its
-first lie. A result that is still held at that point can be computed again, but a result that the
-script has seen can't be taken back. Each result therefore waits for the checks of all results that
-the peer sent before it or together with it. For a short time, it also waits for the checks among
-the peer's next results.
+A result is checked by running its task again on another machine. Once a peer has earned trust, only
+a sample of its results is checked, so a lying peer is caught only some results after its first lie.
+A result that is still held at that point can be computed again, but a result that the script has
+seen can't be taken back. Each result therefore waits for the checks of all results that the same
+peer sent earlier or in the same batch. For a short time, it also waits for the checks of the peer's
+next results.
 
-The `Validator` keeps one escrow for each peer and stage. This module does no I/O.
+The `Validator` keeps one escrow for each peer and stage (the tasks of one `map` or one submitted
+function). This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,12 +23,13 @@ from dht.core.identity import PeerId
 from grid.scheduler.verify.ruling import Ruling, Vote
 
 LAG_RESULTS: Final = 128
-"""A result waits for the checks among this many later results. Under a quorum, a peer that
-falsifies every second result is then caught in time in all but 1 of 4,000 cases.
+"""A result waits for the checks of this many later results. With `--verify quorum:N`, a peer that
+falsifies every second result is then caught before any of its lies is released, in all but 1 of
+4,000 cases.
 """
 LAG_S: Final = 3.0
-"""A result waits at most this long for later results. A user may be watching the job, and held
-results are lost if another peer has to take the job over.
+"""A result waits at most this long for later results. The wait is short because a user may be
+watching the job, and because held results are lost if another peer has to take the job over.
 """
 
 
@@ -48,7 +51,9 @@ class Ballot:
     held: bool = False
     """True while the ballot is in an `Escrow`."""
     ruling: Ruling | None = None
-    """The ruling, once the ballot needs no more runs and only waits in the escrow."""
+    """The verdict on the task. It is set once the task needs no more runs, and the ballot only has
+    to wait in the escrow.
+    """
 
 
 class Escrow:
@@ -75,8 +80,8 @@ class Escrow:
         """Yield the ballots that have waited long enough, in order.
 
         `lag` is the number of later results to wait for, or 0 if no more results are expected.
-        `disputed` is True if the peer is involved in a dispute. It may then be about to be caught,
-        so its results wait for the full `LAG_S`.
+        `disputed` is True if the peer and another peer disagree on some result. The peer may then
+        be about to be caught, so its results wait for the full `LAG_S`.
         """
         while self._unchecked and (self._unchecked[0].ruling or not self._unchecked[0].held):
             self._unchecked.popleft()

@@ -54,7 +54,9 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
         lambda why: run.end(FAILED, None, why, "verify"),
     )
     gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
-    # An earlier leader may have died after it caught a liar but before it ended the job.
+    # The job must fail if it has used results that only proven liars vouched for. `save` checks
+    # that. It is called at once, because an earlier leader may have died after it logged a liar but
+    # before it failed the job.
     account.save()
     return gate
 

@@ -64,9 +64,10 @@ READ_S_PER_BYTE = 25e-6
 slower than 40 kB/s, or about half a minute per megabyte.
 """
 SCAN_S_PER_BYTE = 2e-8
-"""The time that is added to the timeout of a partial read for each byte of the whole blob. Before
-it answers the first such read, the holder verifies the whole blob, which we assume to run at 50
-MB/s or more.
+"""The time that is added to the timeout of a partial read for each byte of the whole blob.
+
+The holder verifies the whole blob before it answers the first partial read. We assume that it does
+so at 50 MB/s or more.
 """
 PART_READS_MAX = 4
 """The number of chunks that a partial download requests at once. Four keep a gigabit link busy."""
@@ -95,9 +96,9 @@ class Transfer:
         """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
         others.
 
-        `chunk_slots` limits the chunks that all of this peer's downloads have in memory. The stored
-        blob is pinned for `owner`. `look` asks a peer which chunks it has. The download starts at
-        chunk `first`, modulo the number of chunks.
+        `chunk_slots` limits the number of chunks that all of this peer's downloads have in memory.
+        The stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a
+        peer which chunks it has. The download starts at chunk `first`, modulo the number of chunks.
         """
         self._store = store
         self._read = read
@@ -185,8 +186,8 @@ class Transfer:
     async def read_part(self, offset: int, length: int, write: Write) -> None:
         """Download only a range of the blob and pass it to `write`. Nothing is added to the store.
 
-        A range cannot be checked against the blob's name, so the holder verifies it instead (see
-        `checked.py`). Raises BlobUnavailable or OSError.
+        This peer cannot check a range against the hash of the whole blob, so it relies on the
+        holder to verify its own copy (see `checked.py`). Raises BlobUnavailable or OSError.
         """
         starts = iter(range(0, length, CHUNK_BYTES))
         errors: list[Exception] = []
@@ -234,7 +235,7 @@ class Transfer:
                     if blob_id(data) == self.blob:
                         await self._store.put(data, owner=self._owner, blob=self.blob)
                         return
-                    holder.gone = "sent other bytes than those of the blob"
+                    holder.gone = "sent bytes that don't match the blob's hash"
 
     # ---- downloading a blob of several chunks ----
 
@@ -251,7 +252,7 @@ class Transfer:
                 if not any(holder.doubt for holder in self._holders.values()):
                     raise
                 self._reject_hash_list(
-                    list_source, "gave a list of chunk hashes nobody's chunks match"
+                    list_source, "gave a list of chunk hashes that no holder's chunks match"
                 )
                 return False
             await Swarm(

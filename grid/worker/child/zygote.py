@@ -1,7 +1,8 @@
-"""The zygote, a process that forks a job's workers and its driver on the daemon's orders.
+"""The zygote, a process that forks a job's other processes on the daemon's orders.
 
-Starting Python and importing modules is slow. The zygote does both once for each job, so a new
-child starts in the time of a fork and shares the zygote's memory. The daemon's side is
+Those children are the workers, which run tasks, and the driver, which runs the script. Starting
+Python and importing modules is slow. The zygote does both once for each job, so a new child starts
+in the time of a fork and shares the zygote's memory. The daemon's side is
 `processes/fork_server.py`, and the messages are in `orders.py`.
 
 - The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
@@ -11,7 +12,7 @@ child starts in the time of a fork and shares the zygote's memory. The daemon's 
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
 - The zygote also records which files its workers open for appending (see `grid.platform.appends`).
-  Workers wait for that, so the zygote must never block for long.
+  A worker that opens such a file waits for the zygote, so the zygote must never block for long.
 """
 
 from __future__ import annotations
@@ -60,7 +61,8 @@ def serve(control_fd: int) -> Callable[[], int]:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
     gc.collect()
-    # A garbage collection in a child would write to the shared objects and copy their pages.
+    # Freeze the existing objects. Otherwise a garbage collection in a child would write to them,
+    # and the kernel would have to copy their shared memory pages.
     gc.disable()
     gc.freeze()
     zygote = Zygote(connection)
@@ -128,7 +130,8 @@ class Zygote:
             with contextlib.suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
         with contextlib.suppress(ChildProcessError):
-            # Killing a parent makes its children ours, so repeat until no process is left.
+            # The zygote adopts the children of each process that it kills, so repeat until no
+            # process is left.
             while True:
                 for pid in processes.children(self.pid) or self._children:
                     with contextlib.suppress(OSError):
@@ -179,7 +182,8 @@ class Zygote:
                 self._report(control.Exited(child, status))
 
     def _kill_group(self, pid: int) -> None:
-        # An adopted orphan does not lead a process group of ours.
+        # Adopted orphans are skipped, because only a forked child is known to lead its own process
+        # group.
         if pid in self._children:
             with contextlib.suppress(OSError):
                 os.killpg(pid, signal.SIGKILL)
@@ -191,7 +195,8 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     """
     os.setsid()
     processes.die_with_parent()
-    # The zygote died before the previous line took effect.
+    # If the zygote died before the previous line took effect, the kernel will never kill this
+    # process, so it must exit by itself.
     if os.getppid() != parent:
         os._exit(1)
     signal.set_wakeup_fd(-1)

@@ -60,8 +60,8 @@ def _stale() -> list[str]:
     own, *others = libraries().values()
     roots = [own / "api", own / "worker" / "child", *others, own / "data"]
     standard = Path(sysconfig.get_path("stdlib"))
-    # No program imports `this`, and we compile it last. Its bytecode therefore shows that the whole
-    # standard library has been compiled.
+    # `this.py` serves as a marker. No program imports it, and we compile it last, so its bytecode
+    # exists only if the whole standard library has been compiled.
     last = str(standard / "this.py")
     found = []
     for root in [*roots, standard] if _is_stale(last) else roots:

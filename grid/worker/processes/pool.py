@@ -42,14 +42,16 @@ from grid.worker.processes.watch import LimitError, Watch, shrink
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
 READY_S_MAX: Final = 60.0
-"""The time limit for a new child to report that it is ready. A swapping machine takes seconds."""
+"""The time limit for a new child to report that it is ready. It is generous because a start takes
+several seconds on a machine that is swapping.
+"""
 MEMORY_POLL_S: Final = 0.2
 """The interval between measurements of memory. A task can allocate about 1 GB in this time."""
 RECOUNT_S_MAX: Final = 5.0
 """The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
 AVAILABLE_SHARE_MIN: Final = 0.04
-"""The fraction of the machine's memory that must stay available. Below it, the pool kills the
-largest child, before the kernel might kill the daemon.
+"""The fraction of the machine's memory that must stay available. If less is available, the pool
+kills the largest child, because the kernel might otherwise kill the daemon.
 """
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
@@ -99,7 +101,7 @@ class WorkerPool:
         Raises WorkerStartError if the fork server can't start.
         """
         if self._nursery is None:
-            raise WorkerStartError("the pool does not run")
+            raise WorkerStartError("the worker pool is not running")
         environment = environment or Environment.bare()
         if sandbox_spec is None:
             spare = self.spares.take(None) if environment == Environment.bare() else None
@@ -183,8 +185,8 @@ class WorkerPool:
         counts it only once.
         """
 
-        # Measure twice, because a starting subprocess briefly appears to have all its parent's
-        # pages.
+        # Measure twice, because a subprocess that is starting briefly appears to use all of its
+        # parent's memory.
         def exceeds() -> bool:
             return all(
                 child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid)))))
@@ -251,7 +253,7 @@ class JobProcesses:
         try:
             await self._ready_server()
             # An unexpected error here ends only this job's processes, and the job sees them exit.
-            with contained("what connects a job's processes"):
+            with contained("the communication with a job's processes"):
                 async with trio.open_nursery() as self._nursery:
                     task_status.started()
                     try:
@@ -270,7 +272,8 @@ class JobProcesses:
             for child in self._opened:
                 child.close()
                 child.printed = lambda message, data: None
-            # The `printed` and `on_exceeded` callbacks would keep all of the job's data in memory.
+            # The `printed` and `on_exceeded` callbacks are reset because their references would
+            # otherwise keep all of the job's data in memory.
             self.on_exceeded = lambda error: None
             self._watching.cancel()
             self._pool.forget(self)
@@ -331,8 +334,8 @@ class JobProcesses:
                 return self._servers[gpu]
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            # Only the first call can find a spare, and the first call never asks for the GPU
-            # sandbox.
+            # A spare is a fork server that was started in advance. Only the first call can find
+            # one, and that call never asks for the GPU sandbox, so the spare is of the right kind.
             if self._spare is not None:
                 self._servers[gpu], self._spare = self._spare, None
                 # If the spare has died in the meantime, fall through and start a new server.
@@ -409,7 +412,7 @@ class JobProcesses:
         lines = output.decode(errors="replace").strip().splitlines()
         last = f": {lines[-1]}" if lines else ""
         raise WorkerStartError(
-            f"a {child.role} of the job ended as it started{last}{replaced_note()}"
+            f"a {child.role} of the job exited during startup{last}{replaced_note()}"
         )
 
     def _on_exit(self, child: Child, status: int | None) -> None:
@@ -425,8 +428,8 @@ class JobProcesses:
             and self._nursery is not None
             and not self._closing.is_set()
         ):
-            # Delete the worker's folder. The job's other processes could keep adding files to it,
-            # so closing the job does not wait for this thread.
+            # Delete the worker's folder. Closing the job does not wait for this thread, because the
+            # job's other processes could keep the deletion from finishing by adding files.
             in_thread = functools.partial(
                 trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals
             )
@@ -455,10 +458,12 @@ def with_root(setup: wire.Setup, name: str) -> wire.Setup:
 async def _open_child(
     role: str, fds: Mapping[str, int]
 ) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
-    """Create a child's socket and, for a worker, its progress cell and its stderr pipe.
+    """Create a child's socket. For a worker, also create its stderr pipe and the shared memory cell
+    in which it reports its progress.
 
     Yield the `Child`, the descriptors to pass to the process, and a list with the pipe's read end.
-    On exit, the new descriptors for the process are closed here, as is any pipe left in the list.
+    On exit, this function closes the daemon's copies of the descriptors that it created for the
+    process, and any pipe that is still in the list.
     """
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):

@@ -6,8 +6,8 @@ private memory. `usage.py` therefore uses this module to find them through the h
 them alive: open descriptors, memory mappings, and descriptors that are queued inside a Unix socket.
 
 - The measurement never consumes data from a pipe or socket, and never waits for the job.
-- Only root can get the size of a file that is mapped but not open. For other users, the highest
-  mapped offset serves as an estimate.
+- Only root can get the size of a file that is mapped but not open. If the daemon does not run as
+  root, the highest mapped offset serves as an estimate.
 """
 
 from __future__ import annotations
@@ -85,8 +85,9 @@ class Handles:
     def buffer_bytes(self) -> int:
         """The kernel memory for pipes, sockets and the handles themselves.
 
-        The kernel charges a Unix socket's queued data to the sender, which may be closed and so
-        invisible. The receivers' unread bytes are therefore used if they are more.
+        The kernel charges a Unix socket's queued data to the sending socket. If that socket has
+        been closed, its charge can't be seen. The receivers' unread bytes are therefore counted
+        instead of the charges, if the unread bytes are the larger total.
         """
         return self._kernel_bytes + max(self._charged_bytes, self._unread_bytes)
 
@@ -116,7 +117,8 @@ class Handles:
 
     def _descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
-        # Access is denied if the process runs a program that it may execute but not read.
+        # `stat` is denied if the process runs a program that it may execute but not read. The
+        # descriptor is then inspected through a duplicate.
         with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
@@ -186,7 +188,8 @@ class Handles:
                 mounts = mounts or [
                     line.split()[4:6] for line in (process / "mountinfo").read_bytes().splitlines()
                 ]
-                # The job can't have created this file. It is probably a library that was upgraded.
+                # The job can't have created a file on a read-only mount, so the file is not
+                # counted. It is probably a library that was replaced by an upgrade.
                 if _is_read_only(path, mounts):
                     continue
             try:
@@ -200,10 +203,11 @@ def _has_buffer(status: os.stat_result) -> bool:
 
 
 def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
-    """Return True if `path` lies on a read-only mount. `mounts` holds [mount point, options].
+    """Return True if `path` lies on a read-only mount. `mounts` holds [mount point, options] pairs.
 
-    The root mount never matches, because the kernel also reports a path below "/" for a file that
-    was moved out of the sandbox's view.
+    The root mount is deliberately ignored. If a file was moved out of the sandbox's view, the
+    kernel reports a path for it that seems to lie on the root mount. The job could otherwise use
+    such a file without being charged for it.
     """
     above = [mount for mount in mounts if path.replace(b" ", rb"\040").startswith(mount[0] + b"/")]
     return bool(above) and max(above)[1].startswith(b"ro")
@@ -216,7 +220,7 @@ def _borrowed(pid: int, number: int) -> Iterator[int]:
     Raises OSError if that fails, which it always does before Linux 5.6.
     """
     with ExitStack() as stack:
-        # Not every build of Python has os.pidfd_open.
+        # The system call is made directly, because not every build of Python has os.pidfd_open.
         if (process := libc().syscall(_PIDFD_OPEN, pid, 0)) < 0:
             raise ProcessLookupError
         stack.callback(os.close, process)

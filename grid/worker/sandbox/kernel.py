@@ -50,7 +50,8 @@ def take_cgroup(folder: Path | None) -> Path | None:
         # Root can write to every cgroup, so for root only an explicit mark proves delegation.
         marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
-            # A cgroup with controlled children can't contain processes, so the daemon moves down.
+            # A cgroup that enables controllers for its children can't contain processes itself, so
+            # the daemon first moves into a child cgroup.
             (folder / "peer").mkdir(exist_ok=True)
             (folder / "peer/cgroup.procs").write_text(str(os.getpid()))
             (folder / "cgroup.subtree_control").write_text(" ".join(wanted))
@@ -125,7 +126,8 @@ def restrict(pid: int, file_bytes: int, threads: int) -> None:
     Also make them the kernel's first choice to kill if the machine runs out of memory.
     """
     limits = {resource.RLIMIT_FSIZE: file_bytes}
-    # Before Linux 5.14, this limit also counted the user's processes outside the sandbox.
+    # Before Linux 5.14, RLIMIT_NPROC also counted the user's processes outside the sandbox, so it
+    # is not set on those kernels.
     if LINUX >= (5, 14):
         limits[resource.RLIMIT_NPROC] = threads
     for kind, limit in limits.items():

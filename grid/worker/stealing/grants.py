@@ -115,12 +115,12 @@ class Granter:
         """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
         Shares are measured in estimated run time, counting only tasks that the thief can run.
-        `thieves` is the number of peers that are looking for work, and the thief gets 1 / (1 +
-        thieves) of the queue. That is raised to one task for each of its slots, but never to more
-        than half of the queue.
+        `thieves` is the number of peers that are looking for work, and the thief's share is 1 / (1
+        + thieves) of the queue. A smaller share than one task for each of the thief's slots is
+        raised to that amount, but no share exceeds half of the queue.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
-        building the grant fails or is cancelled, its tasks are queued here.
+        building the grant fails or is cancelled, its tasks are put into this peer's queue.
         """
         stay_s = 0.0
         if works is not None:
@@ -203,8 +203,9 @@ class Granter:
     def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.
 
-        A `bare` request comes from a peer that already has all the arguments. If the queue has
-        nothing for such a peer, it gets tasks that are waiting here for a download.
+        A request with `bare` set comes from a peer that already has all the arguments. If the queue
+        has nothing for such a peer, the peer gets tasks whose arguments this machine is still
+        downloading.
         """
         runner, stages = self._runner, self._runner.store.stages
         tags = frozenset(steal.tags)
@@ -355,7 +356,9 @@ class Granter:
         if not bare:
             short = segment.size <= limits.SEGMENT_INLINE_BYTES
             if not held.blob:
-                assert held.body is not None, f"{segment} of stage {stage} has no bytes or blob"
+                assert held.body is not None, (
+                    f"{segment} of stage {stage} has neither bytes nor a blob"
+                )
                 if short:
                     held.blob = payloads.hash_of(held.body)
                 else:
@@ -378,10 +381,10 @@ def _knows(steal: Steal, stage: int) -> bool:
 def declaration_of(
     runner: TaskRunner, job: bytes, epoch: int, stage: int, name: str, same: bytes
 ) -> Declaration:
-    """Build the declaration of a stage, for its leader to sign.
+    """Build the declaration of a stage, for the job's leader to sign.
 
-    `same` is the hash that identifies the stage's function across changes of leader. It is left out
-    if it equals the hash of the current pickle.
+    `same` is the hash that identifies the stage's function across changes of leader. The
+    declaration omits `same` if it equals the hash of the function's current pickle.
     """
     known = runner.store.stages[stage]
     digest, body = known.function.digest, known.function.body

@@ -118,7 +118,7 @@ async def test_nobody_has_it(store: BlobStore, autojump_clock: MockClock) -> Non
     assert caught.value.tried == {
         A: "does not hold it",
         B: "BrokenResourceError: connection reset",
-        C: "sent other bytes than those of the blob",
+        C: "sent bytes that don't match the blob's hash",
     }
     assert "\n" not in str(caught.value)
     with pytest.raises(BlobUnavailable, match="no holder is known"):
