@@ -1,4 +1,4 @@
-"""grid: run Python functions on a pool of machines that organises itself.
+"""Run Python functions on a pool of machines that organises itself.
 
     import grid
 
@@ -6,8 +6,11 @@
     for result in grid.map(count, grid.files("corpus/*.txt")):
         ...
 
-This module is what a job's script imports, so it loads very little until a name is used.
-ARCHITECTURE.md has the map.
+This is the module that a user's script imports. To keep the import fast, each public name is loaded
+from its own module on first use. The import also registers an exit handler that waits for
+unfinished calls, and a hook that adds the grid as a backend when joblib or Dask is imported.
+
+docs/reference/api.md describes the public names, and ARCHITECTURE.md describes the packages.
 """
 
 from __future__ import annotations
@@ -88,6 +91,7 @@ _HOMES = {
     "SqlError": "grid.data.sql.errors",
     "put": "calls",
 }
+"""The module that defines each public name. A name without a dot is a module of `grid.api`."""
 
 __all__ = [
     "Context",
@@ -134,8 +138,10 @@ def __getattr__(name: str) -> Any:
 
 
 def _finish() -> None:
-    """Registered before the script's own exit handlers, so it runs after them: they and its threads
-    use the grid, too.
+    """Wait for unfinished calls and close the process's session, if it has one.
+
+    Exit handlers run in reverse order of registration. This one is registered at import, so it runs
+    after the script's own handlers, which may still use the grid.
     """
     current = sys.modules.get("grid.api.session.current")
     if current is not None and current.attached() is not None:
@@ -145,6 +151,7 @@ def _finish() -> None:
 
 
 def _imported(module: Any) -> None:
+    """Register the grid with joblib or Dask if `module`, which was just imported, is their core."""
     if module.__name__ in ("joblib.parallel", "dask.base"):
         importlib.import_module("grid.data.hooks").register(module)
 

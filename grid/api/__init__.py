@@ -1,8 +1,25 @@
-"""What a job's script calls, and most of what else runs in users' processes.
+"""The public API, and most of the code that runs in users' scripts and tasks.
 
-It imports only the standard library, msgspec and cloudpickle, and platformdirs to find this
-machine's peer. Start with `calls.py` (`map` and `submit`), `session.py` (this process and its job)
-and `wire.py` (what a script and its peer say to each other). `stages` makes the calls, `channel`
-carries them, `pickling` turns functions and data into bytes; `settings`, `analysis` and `folders`
-see to it that a task finds what its caller had around it.
+This package talks to the peer, which is the grid's daemon on this machine, with the messages in
+`grid.ipc.wire`. It runs in users' environments, so it imports only the standard library, msgspec,
+cloudpickle and platformdirs. Start with `calls.py`.
+
+The modules behind the public names:
+
+- `calls.py` has `map`, `submit`, `options`, `put` and `slots`, and `executor.py` has `Executor`.
+- `files.py`, `storing.py` and `scratch.py` handle input, stored and temporary files.
+- `refs.py` has `Ref`, and `ref_cache.py` caches the objects that Refs stand for.
+- `checkpoints.py`, `connect.py`, `context.py` and `errors.py` define the names that they suggest.
+
+Internal parts:
+
+- `session/` holds the process's connection to its job.
+- `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
+- `pickling/` turns functions and data into bytes.
+- `settings/` and `folders/` give a task the process settings and the files that its caller had.
+- `analysis/` inspects the user's functions, for example to find out what they capture.
+- `remote_files/` reads and writes files whose contents the peer holds.
+- `patches.py` is the registry of the library functions that the grid wraps.
+- `needs.py` declares the protocol features that a job needs.
+- `client.py` keeps an old import path working.
 """

@@ -1,11 +1,15 @@
-"""`grid.map`, `grid.submit` and the other functions that a script calls.
+"""`grid.map`, `grid.submit`, `grid.options`, `grid.put` and `grid.slots`.
 
-Rules this file keeps:
+These functions run in the user's script, or in a task that makes calls of its own. Calls are sent
+to the grid in stages (`grid.api.stages`). A stage is a group of tasks that share one function, so
+the function is pickled and sent only once. This module decides which stage a call belongs to:
 
-- each map is a stage of its own; submitted calls of the same function with the same options share
-  one, as long as the function's captured values stay the same;
-- callables that are made anew for each call (lambdas in a loop, partials) travel as arguments of
-  one common stage.
+- Each `map` is a stage of its own.
+- Submitted calls share a stage if they have the same function and options. A new stage begins when
+  something that was sent with the function has changed, such as a captured variable.
+- A script may create a new callable for every call, such as a lambda in a loop. A stage for each
+  would be slow. After the first few, such callables are therefore passed as arguments to a common
+  stage, whose function `_apply` just calls them.
 """
 
 from __future__ import annotations
@@ -36,9 +40,11 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 OPEN_STAGES_MAX = 64
-"""Open stages for submitted calls; the one unused longest is closed when there are more."""
+"""The largest number of stages that accept submitted calls. The least recently used is closed
+first.
+"""
 FRESH_CALLABLES_MAX = 4
-"""After this many stages for functions of one kind, the next ones travel as arguments."""
+"""The number of stages for callables with the same code. Further ones are passed to `_apply`."""
 
 
 def options(
@@ -52,12 +58,23 @@ def options(
 ) -> Options:
     """Return an object whose `map`, `map_unordered` and `submit` make calls with these options.
 
-    Options that are None are the job's.
+        heavy = grid.options(cpus=4, memory="8G", retries=2)
+        models = list(heavy.map(train, configurations))
 
-    retries: how often a task that raised runs again. task_timeout: seconds that a task may take.
-    cpus: slots that a task takes. memory: what a task may use, in bytes or as text such as "2G"; it
-    runs where there is room for it. tags: tasks run only on peers that have all of them.
-    pure=False: a task is not run twice to save time, only if its peer is lost. Raises ValueError.
+    An option that is None has the value that was set for the whole job.
+
+    - `retries` is the number of times that a task is run again after it raised an exception.
+    - `task_timeout` is the number of seconds that a task may run before it fails with
+      `TaskTimeout`.
+    - `cpus` is the number of slots that each task occupies.
+    - `memory` is the memory that a task may use, in bytes or as text such as `"2G"`. The task runs
+      only on a machine that has room for it, and fails with `MemoryExceeded` if it uses more.
+    - `tags` restricts the tasks to machines that have all of these tags.
+    - `pure=False` declares that tasks have side effects. The grid then never starts a second copy
+      of a task to save time. It still runs a task again if the task's machine is lost.
+
+    Raises `ValueError` if `retries` is negative, if `task_timeout`, `cpus` or `memory` is not
+    positive, or if `memory` is text that is not a size.
     """
     if retries is not None and retries < 0:
         raise ValueError("retries must be 0 or more")
@@ -74,10 +91,16 @@ def options(
 
 
 def put(obj: T) -> Ref[T]:
-    """Store an object on the grid; return a Ref that costs little to pass to any number of tasks.
+    """Store `obj` on the grid, and return a `Ref` that is cheap to pass to any number of tasks.
 
-    Raises TypeError or PicklingError if the object can't be pickled, GridError if it can't be
-    stored.
+    Use this for large data that many tasks need. A task that gets the `Ref` as an argument receives
+    the object itself, as it was when `put` was called.
+
+        table = grid.put(load_table())
+        futures = [grid.submit(look_up, table, key) for key in keys]
+
+    Raises `TypeError` or `pickle.PicklingError` if the object can't be pickled, and `GridError` if
+    it can't be stored.
     """
     writer = serialize.SegmentWriter(segment_format.STORED)
     writer.add(obj)
@@ -86,12 +109,16 @@ def put(obj: T) -> Ref[T]:
 
 
 def slots() -> int:
-    """Return how many tasks can run at a time: on all peers, or on this machine without one."""
+    """Return the number of tasks that can run at the same time.
+
+    This counts the slots of all machines in the grid. In a plain `python job.py`, it counts only
+    this machine. Raises `GridError` if the connection to the grid is lost.
+    """
     return int(current().requests.ask(wire.CountSlots).text)
 
 
 class Options:
-    """Makes calls with options; see `grid.options`."""
+    """The object that `grid.options` returns. Its methods make calls with those options."""
 
     def __init__(self, wire_options: wire.Options) -> None:
         self._options = wire_options
@@ -106,15 +133,25 @@ class Options:
         *iterables: Iterable[Any],
         return_exceptions: bool = False,
     ) -> Iterator[T]:
-        """Call the function for each item on the grid; return an iterator of the results, in order.
+        """Call `function` for each item on the grid, and return an iterator of the results in
+        order.
 
-        With several iterables, each call gets one item of each, until the shortest ends. The calls
-        start at once. Items are taken as they are needed, so the iterables may be endless.
+            for size in grid.map(measure, paths):
+                print(size)
 
-        The first exception of a call is raised in place of its result and cancels the calls that
-        are left; with `return_exceptions` exceptions are results. An exception of an iterable is
-        raised after the results of the items before it. Calls whose results are never read are made
-        all the same; closing the iterator halfway cancels the rest.
+        With several `iterables`, each call gets one item from each, until the shortest ends. The
+        calls start at once. Items are taken gradually, so an iterable may be endless.
+
+        If a call raises an exception, the iterator raises it in place of that result and cancels
+        the remaining calls. With `return_exceptions=True`, it yields the exception as a result and
+        continues. An exception from an iterable, or from pickling an item, is raised after the
+        results of the earlier items.
+
+        If you never read from the iterator, all calls still run. If you close it after reading some
+        results, the remaining calls are cancelled.
+
+        Raises `TypeError` if `function` is not callable or can't be pickled, or if no iterable is
+        given. Raises `GridError` if the connection to the grid is lost.
         """
         return self.start(function, iterables, True, return_exceptions).results()
 
@@ -125,16 +162,27 @@ class Options:
         *iterables: Iterable[Any],
         return_exceptions: bool = False,
     ) -> Iterator[T]:
-        """As `map`, but the results come in the order in which they are ready."""
+        """Call `function` for each item on the grid, and yield each result as soon as it is ready.
+
+        Apart from the order of the results, this behaves like `map`, with the same arguments and
+        errors.
+        """
         return self.start(function, iterables, False, return_exceptions).results()
 
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> concurrent.futures.Future[T]:
-        """Call `function(*args, **kwargs)` on the grid; return the call's future.
+        """Call `function(*args, **kwargs)` on the grid, and return a `concurrent.futures.Future`.
 
-        The arguments are copied before this returns. Raises TypeError if something can't be
-        pickled.
+            future = grid.submit(pow, 2, 10)
+            print(future.result())
+
+        The arguments are copied before this returns, so you may change them afterwards. If the call
+        raises an exception, `future.result()` raises it. `future.cancel()` also cancels a call that
+        is already running.
+
+        Raises `TypeError` if `function` is not callable, or if it or an argument can't be pickled.
+        Raises `GridError` if the connection to the grid is lost.
         """
         session = current()
         if session.in_process is not None:
@@ -151,7 +199,9 @@ class Options:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> None:
-        """Make the call of a future that exists already. Raises as `submit` does."""
+        """Submit a call for a `future` that the caller has created. Raises the errors of
+        `submit`.
+        """
         known = session.open_functions
         if known is None:
             with _making:
@@ -165,7 +215,7 @@ class Options:
         ordered: bool,
         return_exceptions: bool,
     ) -> MapStage:
-        """Begin a map; return its stage, to be read later."""
+        """Start a map, and return its stage, from which the caller can read the results later."""
         if not callable(function):
             raise TypeError(f"map needs something to call first, not {type(function).__name__}")
         if not iterables:
@@ -190,12 +240,15 @@ map, map_unordered, submit = DEFAULT.map, DEFAULT.map_unordered, DEFAULT.submit
 
 
 def _apply(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Call what travelled as an argument."""
+    """Call a function that was sent as an argument. Stored pickles refer to this by its name."""
     return function(*args, **kwargs)
 
 
 class _Entry:
-    """The open stage of a function. It keeps neither the function alive nor what that captured."""
+    """The open stage of a function, with the data needed to detect that the function has changed.
+
+    Where possible, it keeps neither the function nor the function's captured values alive.
+    """
 
     __slots__ = ("captures", "function", "stage", "states")
 
@@ -203,12 +256,13 @@ class _Entry:
         self.stage = stage
         self.captures: Captures | None = Captures(function)
         self.states = process_state.capture()
-        # A method is made anew at each access: what stays is its object.
+        # Python creates a new bound method at each access, so we track the method's object.
         owner = function.__self__ if isinstance(function, types.MethodType) else function
         self.function: Any
         try:
             self.function = weakref.ref(owner, self._forget)
-        except TypeError:  # it has __slots__
+        # An object with `__slots__` may not support weak references.
+        except TypeError:
             self.function = owner
 
     def _forget(self, _: Any) -> None:
@@ -217,7 +271,11 @@ class _Entry:
     def stale(
         self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> bool:
-        """Whether a task with these arguments could tell that the function travelled earlier."""
+        """Return whether a call with these arguments needs a new stage.
+
+        It does if the stage is closed, or if the task could notice that the function and the
+        process's state were captured at an earlier time.
+        """
         captures, stage = self.captures, self.stage
         if captures is None or stage.over or stage.total is not None or stage.classes_changed():
             return True
@@ -230,10 +288,10 @@ class _Entry:
 
 
 class OpenFunctions:
-    """The functions of a session that have a stage open for further submitted calls."""
+    """The functions of a session whose stages accept further submitted calls."""
 
     def __init__(self) -> None:
-        # Pickling a function runs the user's code, which may make calls.
+        # The lock is reentrant, because pickling a function runs user code that may make calls.
         self._lock = threading.RLock()
         self._entries: OrderedDict[Any, _Entry] = OrderedDict()
         self._kinds: dict[Any, int] = {}
@@ -248,7 +306,8 @@ class OpenFunctions:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> None:
-        """Make the call in the open stage of its function, or in a new one."""
+        """Add the call to the open stage of its function, or to a new stage."""
+        # The fast path is for a call with the same function and options as the previous call.
         last = self._last
         if (
             last is not None
@@ -270,7 +329,8 @@ class OpenFunctions:
                     assert found is not None
                 elif function is not _apply and not isinstance(function, types.MethodType):
                     self._last = (id(function), options, session.task, found)
-            if found.stage.submit(future, args, kwargs):  # else another thread has just closed it
+            # This fails if another thread has just closed the stage, and then we try again.
+            if found.stage.submit(future, args, kwargs):
                 return
 
     def _entry(
@@ -282,7 +342,10 @@ class OpenFunctions:
         kwargs: dict[str, Any],
         name: str = "",
     ) -> _Entry | None:
-        """Return the function's open stage; None if it must travel as an argument instead."""
+        """Return the entry of an open stage for `function`, and open a stage if necessary.
+
+        Return None if the function should be passed to `_apply` instead.
+        """
         key = (_identity(function), options, session.task, name)
         entry = self._entries.get(key)
         if entry is not None and not entry.stale(function, args, kwargs):
@@ -291,8 +354,10 @@ class OpenFunctions:
         if entry is not None:
             del self._entries[key]
             entry.stage.close()
-        moved = entry is not None and process_state.changed(entry.states)  # then each needs a stage
-        if function is not _apply and not moved:
+        # A change of the process's state needs a new stage even with `_apply`, so it doesn't count
+        # against the function.
+        state_changed = entry is not None and process_state.changed(entry.states)
+        if function is not _apply and not state_changed:
             kind = (_kind(function), session.task)
             count = self._kinds[kind] = self._kinds.get(kind, 0) + 1
             if len(self._kinds) > 16 * OPEN_STAGES_MAX:
@@ -309,13 +374,16 @@ class OpenFunctions:
 
 
 def _identity(function: Callable[..., Any]) -> Any:
-    """Return what is equal for the same callable: a bound method is a new object at each access."""
+    """Return a key for a callable that is also equal for two accesses to the same bound method."""
     if isinstance(function, types.MethodType):
         return id(function.__self__), id(function.__func__)
     return id(function)
 
 
 def _kind(function: Callable[..., Any]) -> Any:
+    """Return a key that is equal for callables with the same code, such as lambdas from one
+    loop.
+    """
     if isinstance(function, types.FunctionType):
         return function.__code__
     if isinstance(function, types.MethodType):

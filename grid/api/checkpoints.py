@@ -1,12 +1,38 @@
-"""`grid.resume` and `grid.checkpoint`: a script that runs anew skips what it has done.
+"""`grid.resume` and `grid.checkpoint`, with which a restarted script skips finished iterations.
 
-Rules this file keeps:
+The problem. The grid records a script's calls and their results in the job's log. If the machine
+that runs the script fails, another machine runs the script again from its first line, and answers
+its calls from the log. This is called a replay. For a script that loops for days, the log would
+grow without limit, and so would the time of a replay.
 
-- besides the state, a checkpoint has all else that the grid repeats in a replay: files, the global
-  random generators, the numbers of stages;
-- the session is the same after a checkpoint as after a resume from it, so that the calls that
-  follow are found in the record;
-- where a checkpoint could change the job's result it is left out, with a warning.
+The approach. The script calls `grid.resume` before its loop, and passes the loop's state to
+`grid.checkpoint` after each iteration. The checkpoint replaces everything that was logged since
+`resume`. A restarted script is replayed up to `resume`, which then returns the saved state. This
+module is the script's side, and `grid.scheduler.checkpoints` is the side that keeps the log.
+
+    first, total = grid.resume((0, 0))
+    for day in range(first, 365):
+        total += sum(grid.map(count, logs_of(day)))
+        grid.checkpoint((day + 1, total))
+
+If the machine fails during day 200, the restarted script gets `(200, total)` from `resume`. Only
+the calls of day 200 are replayed.
+
+The invariant. A script that resumes from a checkpoint must continue exactly as the script that
+saved it did. Otherwise its next calls would not match the log, or the job's result would change.
+Three rules follow:
+
+- Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt.
+  That is the files in the working folder, the state of the global random generators, and the number
+  of stages (groups of calls) so far, from which the seeds of tasks are derived.
+- Saving and resuming leave the session in the same state. Both wait for all submitted calls and
+  close their stages, so later calls are grouped in the same way in both runs.
+- If we can see that a resumed script would behave differently, we warn and save nothing. An example
+  is a loop that changes a variable which is not part of the state.
+
+A checkpoint also lets the grid delete old blobs, which are the stored files behind `Ref` and `File`
+objects. The script therefore sends two lists with it: the blobs that the checkpoint needs, and the
+blobs that the running script can still reach.
 """
 
 from __future__ import annotations
@@ -38,25 +64,32 @@ from grid.ipc import segment_format, wire
 T = TypeVar("T")
 
 INLINE_BYTES_MAX: Final = 32 << 10
-"""A larger checkpoint is a blob, not a part of the log."""
+"""The largest checkpoint that is written into the log itself. A larger one is stored as a blob."""
 BLOBS_MAX: Final = 50_000
-"""That a script may name at a checkpoint: twice as many fit a frame."""
+"""The largest number of blobs in each of a checkpoint's two lists. Both must fit into one
+message.
+"""
 _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
-"""In each pickle of a Ref or File."""
+"""A pattern that occurs in every pickle that contains a `Ref` or a `File`."""
 
 
 def resume(state: T) -> T:
-    """Return `state`, or the state of the last `grid.checkpoint` if the script is being run anew.
+    """Return `state`, or the state of the last `grid.checkpoint` if the script was restarted.
 
-    Call it right before a long loop. What comes before it is repeated from the job's record, as in
-    any script. Output, files and the global random generators go on from the checkpoint, too.
+    When the machine that runs a script fails, the grid runs the script again on another machine.
+    With `resume` and `checkpoint`, a long loop then continues where it was:
 
         first, total = grid.resume((0, 0))
         for day in range(first, 365):
             total += sum(grid.map(count, logs_of(day)))
             grid.checkpoint((day + 1, total))
 
-    It waits for submitted calls. Raises RuntimeError in a task, GridError if the peer is gone.
+    Call `resume` right before the loop, with the loop's initial state. The code before it runs
+    again, and its calls get their recorded results, as in any restarted script. The job's output,
+    its files and the global random generators also continue from the checkpoint.
+
+    `resume` first waits for all submitted calls. Raises `RuntimeError` in a task, and `GridError`
+    if the connection to the grid is lost.
     """
     loop = Loop(state)
     loop.variables = LoopState(sys._getframe(1))
@@ -65,19 +98,27 @@ def resume(state: T) -> T:
 
 
 def checkpoint(state: object) -> None:
-    """Save `state` for `grid.resume`, and drop the job's record of all calls since that was called.
+    """Save `state`, so that `grid.resume` returns it if the script is restarted.
 
-    Call it last in the loop's body, with everything that the loop changes, its counter included.
-    Refs and Files may be part of the state. It waits for submitted calls, and returns once most of
-    the job's replicas have the state on disk. Without `grid.resume`, while a map has unread
-    results, or if it notices a variable that would not be restored, it warns and saves nothing.
+    Call this as the last step of the loop's body. `state` must hold everything that the loop
+    changes, including its counter, and may contain `Ref` and `File` objects. See `grid.resume` for
+    an example.
 
-    Raises TypeError or PicklingError if the state can't be pickled, RuntimeError in a task or where
-    loops with checkpoints are nested, GridError if the peer is gone.
+    `checkpoint` first waits for all submitted calls. It returns once a majority of the machines
+    that keep the job's log have the state on disk. The grid then drops its record of the calls
+    since `grid.resume`.
+
+    It warns and saves nothing in cases where resuming could change the job's result. That happens
+    if `grid.resume` was not called, if a map has unread results, or if the loop is seen to change a
+    variable that would not be restored.
+
+    Raises `TypeError` or `pickle.PicklingError` if the state can't be pickled. Raises
+    `RuntimeError` in a task, or if loops with checkpoints are nested. Raises `GridError` if the
+    connection to the grid is lost.
     """
     loop = _script_session().loop
     if loop is None:
-        _left_out(f"no grid.resume asks for the state; {_EXAMPLE}")
+        _warn_not_saved(f"no grid.resume asks for the state; {_EXAMPLE}")
         return
     caller = sys._getframe(1)
     loop.check_caller((caller.f_code, caller.f_lineno))
@@ -85,15 +126,20 @@ def checkpoint(state: object) -> None:
 
 
 class Loop:
-    """A part of a script that makes checkpoints, until the next such part begins. Libraries use it
-    in place of `resume` and `checkpoint`, so that their state and the script's can't be mixed up.
+    """The part of a script from one `resume` to the next, in which checkpoints can be saved.
+
+    Creating a `Loop` resumes: `state` is replaced with the saved state if there is a checkpoint.
+    Libraries such as streams use this class directly, so that their checkpoints can't be confused
+    with those of the script.
     """
 
     def __init__(self, state: Any) -> None:
         self.state = state
-        """What the loop begins with."""
+        """The state with which the loop begins."""
         self.variables: LoopState | None = None
-        """Those of the caller of `resume`; None in a library's loop."""
+        """The analysis of the variables in the function that called `resume`. None for a
+        library.
+        """
         self._session = session = _script_session()
         self._first = session.loop is None
         self._caller: tuple[CodeType, int] | None = None
@@ -102,7 +148,8 @@ class Loop:
         if session.in_process is not None:
             return
         self._finish_calls()
-        # What was stored before the loop stays, with all that it names: no need to look inside.
+        # `_inside` maps a blob to the Refs and Files in its object. Blobs from before the loop are
+        # never deleted, and neither are those that they refer to, so we need not open them.
         self._inside: dict[str, tuple[Any, ...]] = dict.fromkeys(_names(_alive()), ())
         if folder.current is not None:
             self._files = SavedFiles(folder.current)
@@ -112,22 +159,27 @@ class Loop:
             self._restore(reply.path)
 
     def check_caller(self, caller: tuple[CodeType, int]) -> None:
-        """Raise RuntimeError if a checkpoint in this line may be that of an outer loop."""
+        """Raise RuntimeError if a checkpoint from the line `caller` might belong to an outer loop.
+
+        The script's first loop has no outer loop, so it may save from any line. A later loop must
+        always save from the same line.
+        """
         self._caller = self._caller or caller
         if self.variables is None or not (self._first or caller == self._caller):
             raise RuntimeError(_NESTED)
 
     def save(self, state: object) -> None:
-        """As `grid.checkpoint`."""
+        """Save `state` as a checkpoint, with the behaviour and errors of `grid.checkpoint`."""
         session = self._session
         if session.loop is not self:
             raise RuntimeError(_NESTED)
         if session.in_process is not None:
+            # Nothing is saved without a grid, but a state that can't be pickled should still fail.
             serialize.dump_segment([state])
             return
         self._finish_calls()
         if why := self._obstacle():
-            _left_out(why)
+            _warn_not_saved(why)
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
         random = {
@@ -153,7 +205,7 @@ class Loop:
             tuple(map(bytes.fromhex, dict.fromkeys(names))) for names in (blobs, [*used, *layers])
         ]
         if max(map(len, lists)) > BLOBS_MAX:
-            _left_out(f"the script has more than {BLOBS_MAX} files and stored objects")
+            _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
         session.functions.forget()
         session.requests.ask(
@@ -161,10 +213,14 @@ class Loop:
         )
 
     def _restore(self, path: str) -> None:
+        """Load the checkpoint in the file `path`, which holds either the data or the name of its
+        blob.
+        """
         data = serialize.map_file(path)
         if data[: len(segment_format.MAGIC)] != segment_format.MAGIC:
             data = serialize.map_file(self._session.requests.fetch(*pickle.loads(data)))
-        DEFINITIONS.capture()  # so that objects come back as instances of the script's own classes
+        # This makes the loaded objects instances of the script's own classes, and not of copies.
+        DEFINITIONS.capture()
         self.state, files, random, count = serialize.load_results(data)[0]
         self._session.stages.count = max(count, self._session.stages.count)
         if self._files is not None:
@@ -173,7 +229,7 @@ class Loop:
             getattr(importlib.import_module(name), GENERATORS[name][1])(state)
 
     def _finish_calls(self) -> None:
-        """Wait for submitted calls, close their stages, and write out all that was printed."""
+        """Wait for submitted calls, close their stages, and flush all printed output."""
         session = self._session
 
         def finish_some() -> bool:
@@ -191,25 +247,30 @@ class Loop:
         session.stages.forget_read()
         task_output.show_all()
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
-            # the script has replaced or closed it
+            # The script may have replaced or closed the stream.
             with contextlib.suppress(AttributeError, OSError, ValueError):
                 stream.flush()  # type: ignore[union-attr]
 
     def _obstacle(self) -> str:
-        """Return why a script that resumed here would go on in another way, or ""."""
+        """Return the reason why a script that resumed here would behave differently, or "" if
+        none.
+        """
         if self.variables is not None:
             if line := self.variables.restarts:
                 return f"the loop in line {line} would start over; {_EXAMPLE}"
             if name := self.variables.forgotten():
                 return f"the loop changes `{name}`, which doesn't come from grid.resume; make it a part of the state"
         for stage in list(self._session.stages.maps):
-            stage.flush()  # which cancels one that nobody wants any more
+            # Flushing cancels a map whose iterator was closed.
+            stage.flush()
             if stage.unread:
                 return f"the map of {stage.name} has unread results; map a batch at a time and make the checkpoint after it"
         return self._files.obstacle() if self._files is not None else ""
 
     def _reachable(self, holders: Iterable[Any]) -> dict[str, Any]:
-        """Return these Refs and Files, and those in the objects that they stand for, by blob."""
+        """Return the given Refs and Files, and all that are nested in their objects, by blob
+        hash.
+        """
         found: dict[str, Any] = {}
         left = list(holders)
         while left:
@@ -221,9 +282,13 @@ class Loop:
         return found
 
     def _held_by(self, ref: Ref[Any]) -> tuple[Any, ...]:
+        """Return the Refs and Files inside the object that `ref` stands for.
+
+        New Refs and Files register in `values.holders`, so we find them by unpickling the object.
+        """
         if ref.name not in self._inside:
             self._inside[ref.name] = ()
-            # it is lost, which is an error only for who uses it
+            # A lost blob is an error only for code that uses it.
             with contextlib.suppress(GridError):
                 data = serialize.map_file(self._session.requests.fetch(ref.name, ref.size))
                 if _MAY_HOLD.search(data):
@@ -256,10 +321,12 @@ def _script_session() -> Session:
 
 
 def _alive() -> list[Any]:
+    """Return all Refs and stored Files that exist in this process."""
     return list(values.holders.values())
 
 
 def _names(holders: list[Any]) -> list[str]:
+    """Return the hashes of the blobs that these Refs and Files refer to."""
     return _blobs_of(values.pickle_value(holders, ClassTable()))
 
 
@@ -271,5 +338,5 @@ def _has(module: str, name: str) -> bool:
     return hasattr(sys.modules.get(module), name)
 
 
-def _left_out(why: str) -> None:
+def _warn_not_saved(why: str) -> None:
     warn(f"grid.checkpoint saves nothing: {why}", about=why)

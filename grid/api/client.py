@@ -1,4 +1,8 @@
-"""Keeps the names of the control socket's client importable where release 871222d had them."""
+"""Re-exports the client with which programs send commands to this machine's grid daemon.
+
+The client is defined in `grid.ipc.control_client`. Programs written for release 871222d import it
+from this module, so these names must stay.
+"""
 
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
 

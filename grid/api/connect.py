@@ -1,4 +1,9 @@
-"""`grid.connect`: a notebook or the REPL as the driver of a job on this machine's peer."""
+"""`grid.connect`, which lets a notebook or the REPL use all machines of the grid.
+
+Normally the grid's daemon, the peer, starts a submitted script itself. Here the process already
+exists. It asks this machine's peer to start a job for it, and gets a socket over which it makes
+calls like any submitted script. The job ends when the process exits or closes the connection.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,12 @@ _connection: Connection | None = None
 
 
 class Connection:
-    """This process drives a job on the running peer until `close` or its end."""
+    """The object that `grid.connect` returns. Its job lasts until `close` or the end of the
+    process.
+
+    It can be used in a `with` statement, which closes it. If the block raises an exception,
+    unfinished calls are cancelled first.
+    """
 
     def __init__(
         self, session: Session, home: str | os.PathLike[str] | None, network: bool
@@ -36,11 +46,11 @@ class Connection:
 
     @property
     def job(self) -> str:
-        """The job's id, hex."""
+        """The job's id in hexadecimal."""
         return self._session.setup.job
 
     def close(self) -> None:
-        """Wait for the calls that were made, then disconnect. May be called twice."""
+        """Wait for all calls that were made, and then disconnect. A second call does nothing."""
         if current.attached() is self._session:
             try:
                 if self._session.error is None:
@@ -69,13 +79,24 @@ class Connection:
 def connect(
     home: str | os.PathLike[str] | None = None, *, name: str = "", network: bool = False
 ) -> Connection:
-    """Connect this process to the running peer, so that its calls use the whole grid.
+    """Connect this process to the grid, so that its calls run on all machines.
 
-    For notebooks and the REPL. Returns a Connection; a second call, as when a cell runs again,
-    returns the same one. `home` is the peer's folder (default: this machine's peer), `name` is
-    shown for the job. With `network`, tasks can use the network, and run only on machines that
-    joined with `--allow-network`. The job ends with this process. Raises GridError if no peer
-    runs here, if no machine may run the tasks, or if this process uses another grid already.
+    Use this in a notebook or the REPL, before the first `map` or `submit`. This machine must have
+    joined a grid. The calls form one job, which ends when the process exits or the returned
+    `Connection` is closed. Calling `connect` again, as when a cell is rerun, returns the same
+    connection.
+
+        grid.connect(name="exploration")
+        squares = list(grid.map(lambda x: x * x, range(100)))
+
+    - `home` is the folder of the peer (the grid's daemon) to connect to. The default is this
+      machine's usual peer.
+    - `name` is the name under which the job is listed.
+    - `network=True` lets tasks use the network. They then run only on machines that joined with
+      `--allow-network`.
+
+    Raises `GridError` if no peer runs on this machine, if no machine may run the tasks, or if this
+    process already uses another grid or is connected with different arguments.
     """
     global _connection
     with current.starting:
@@ -113,15 +134,18 @@ def connect(
         session.callers = Callers()
         task_output.shown_live = True
         folder.begin_in_user_folder(setup.workdir, setup.picture)
-        modules.MODULES.on_import = _send_whole
+        modules.MODULES.on_import = _pickle_by_value
         _connection = Connection(session, home, network)
         for note in notes:
             print(f"grid: {note}", file=sys.stderr)
         return _connection
 
 
-def _send_whole(module: types.ModuleType) -> None:
-    """Other peers have no copy of a module imported this late: functions bring what they use."""
+def _pickle_by_value(module: types.ModuleType) -> None:
+    """Have one of the user's modules pickled by value, because it was imported after `connect`.
+
+    Other machines have no copy of such a module, so each function must include the parts it uses.
+    """
     path = os.path.abspath(getattr(module, "__file__", None) or os.__file__)
     if (
         not is_installed(path)
@@ -136,7 +160,7 @@ def _send_whole(module: types.ModuleType) -> None:
 def _connected(
     session: Session, home: str | os.PathLike[str] | None, name: str, network: bool
 ) -> Connection:
-    """Return the existing connection if it is the one asked for. Raises GridError."""
+    """Return the existing connection if it matches the arguments. Raises GridError otherwise."""
     if current.is_embedded():
         raise GridError(
             "this process runs on an embedded grid already: call grid.connect() before the first map or submit"

@@ -1,4 +1,8 @@
-"""`grid.context` and `grid.output`: where code of a script runs, and where it may write files."""
+"""`grid.context` and `grid.output`, two functions for users' scripts and tasks.
+
+`context` tells the calling code in which job, in which task and on which machine it is running.
+`output` returns a path for a file that should become part of the job's output.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +16,40 @@ from grid.api.session.seeds import stage_seed, task_seed
 
 @dataclass(frozen=True)
 class Context:
-    """Where this code runs. In the script itself, `stage` and `task` are None."""
+    """The job, task and machine in which code is running, as returned by `grid.context`."""
 
     job: str
-    """The job's id, hex."""
+    """The job's id in hexadecimal."""
     job_name: str
+    """The name under which the job is listed."""
     stage: int | None
+    """The number of the task's stage: its `map`, or its group of submitted calls. None in the
+    script.
+    """
     task: int | None
-    """The task's index in its stage."""
+    """The task's index in its stage. None in the script."""
     attempt: int
-    """0 at first, then one more each time the task runs again."""
+    """0 in a task's first run, and one more each time that the task is run again."""
     peer: str
-    """The peer's id, hex."""
+    """The id of this machine's peer (the grid's daemon) in hexadecimal."""
     peer_name: str
+    """The name of this machine in the grid."""
     seed: int
-    """For your own random generators: 64 bits that follow from the job's seed, stage and task."""
+    """A 64-bit seed for your own random generators. It depends only on the job's seed, the stage
+    and the task.
+    """
 
 
 def context() -> Context:
-    """Return the Context of the calling code: its job, peer, task and random seed."""
+    """Return the `Context` of the calling code, with its job, task, machine and random seed.
+
+        def simulate(steps):
+            generator = random.Random(grid.context().seed)
+            return sum(generator.random() for _ in range(steps))
+
+    It works both in the script and in tasks. Raises `GridError` if the connection to the grid is
+    lost.
+    """
     session = current()
     setup = session.setup
     stage, task, attempt = session.task
@@ -50,10 +69,14 @@ def context() -> Context:
 
 
 def output(name: str | os.PathLike[str]) -> Path:
-    """Return the path of an output file, under `output/` in the working folder; its folders are
-    made.
+    """Return the path for the output file `name`, below `output/` in the working folder.
 
-    Raises ValueError for a name that leads out of it.
+    `name` may include folders, which are created. The file itself is not created.
+
+        grid.output("reports/summary.txt").write_text(summary)
+
+    Raises `ValueError` if `name` is empty or absolute, contains `..`, or leads out of `output/`
+    through a symbolic link.
     """
     text = os.fspath(name)
     relative = Path(text)

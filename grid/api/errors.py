@@ -1,4 +1,9 @@
-"""Exceptions and warnings for a job's author. Those of tasks reach the caller as themselves."""
+"""The exceptions that the grid raises in users' code, and helpers that report problems to users.
+
+An exception that a task raises normally reaches the caller with its own type. `TaskError` and its
+subclasses are for tasks that fail in another way. Stored pickles refer to these classes by module
+and name, so they must not be moved.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +14,23 @@ from grid.ipc.errors import PackError as PackError
 
 
 class GridError(Exception):
-    """The grid could not do what was asked: it is gone, a file is missing, an option is wrong."""
+    """The grid could not do what was asked.
+
+    For example, the connection to the grid is lost, a stored file is missing, or a setting is
+    invalid.
+    """
 
 
 class TaskError(GridError):
-    """A task failed with an exception that could not travel. The message names it."""
+    """A task failed, and its own exception could not be sent to the caller.
+
+    The message names the original exception. This is also the base class of the errors for tasks
+    that died, timed out, ran out of memory or returned an unpicklable result.
+    """
 
 
 class WorkerDied(TaskError):
-    """The process that ran the task died: it was killed, crashed, or called os._exit."""
+    """The process that ran the task died. It was killed, crashed, or called `os._exit`."""
 
 
 class TaskTimeout(TaskError, TimeoutError):
@@ -25,15 +38,19 @@ class TaskTimeout(TaskError, TimeoutError):
 
 
 class MemoryExceeded(TaskError, MemoryError):
-    """The task used more memory than it may."""
+    """The task used more memory than its limit allows."""
 
 
 class UnpicklableResult(TaskError, TypeError):
-    """The task's result can't be pickled."""
+    """The task's result can't be pickled, so it can't be sent to the caller."""
 
 
 def report_unread(failed: int, name: str, error: object) -> None:
-    """Report on stderr that tasks, or the input of a map, failed and nobody read the results."""
+    """Report on stderr that a map failed and that the script never read its results.
+
+    `failed` is the number of failed tasks of the function `name`, or 0 if the map's input failed.
+    `error` is the first error.
+    """
     what = f"{failed} tasks of {name}" if failed else f"the input of {name}"
     first = f"{type(error).__name__}: {error}".splitlines()[0]
     print(
@@ -43,7 +60,7 @@ def report_unread(failed: int, name: str, error: object) -> None:
 
 
 def unpicklable(value: object, error: BaseException) -> str:
-    """Return what is said of a task's result that can't be pickled."""
+    """Return the error message for a task's result, `value`, that can't be pickled."""
     kind = type(value)
     name = (
         kind.__qualname__
@@ -54,7 +71,11 @@ def unpicklable(value: object, error: BaseException) -> str:
 
 
 class RemoteTraceback(Exception):
-    """The traceback of a task as text: the `__cause__` of the exception that reached the caller."""
+    """The traceback of a failed task, in the attribute `text`.
+
+    It is never raised. It is set as the `__cause__` of the exception that the caller gets, so that
+    Python prints it with that exception.
+    """
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -70,17 +91,16 @@ BY_KIND: dict[str, type[TaskError]] = {
     "memory": MemoryExceeded,
     "unpicklable": UnpicklableResult,
 }
-"""`wire.Failure.kind` → the exception for a task whose own one could not travel."""
+"""The exception class for each `wire.Failure.kind`, used if a task has no exception of its own."""
 
 
 _warned_about: set[str] = set()
 
 
 def warn(text: str, about: str = "") -> None:
-    """Warn at the line of the user's code that called the grid, however many of the grid's calls
-    lie between.
+    """Issue a warning that is attributed to the line of the user's code that called the grid.
 
-    `about`: what this is about, if one warning about it is enough.
+    If `about` is given, only the first warning with that key is issued in this process.
     """
     if about in _warned_about:
         return

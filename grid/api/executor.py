@@ -1,10 +1,21 @@
-"""The grid as a standard executor, for libraries that take one.
+"""`grid.Executor`, which offers the grid as a `concurrent.futures.Executor`.
 
-What the documentation of `concurrent.futures` says of executors holds for this one. With
-`max_workers`, no more calls than that are on the grid at a time. The others wait in a backlog,
-where they can still be cancelled. Sending a call pickles its arguments, which the reader must not
-do, and a callback may be waiting for it. So a backlog has a thread of its own for as long as it
-lasts.
+It lets existing code and libraries use the grid in place of a process pool, and follows the
+standard documentation of executors. It makes its calls through `grid.api.calls`.
+
+With `max_workers`, at most that many calls are on the grid at a time. The others wait in a backlog,
+where they can still be cancelled. When a call ends, some thread must send the next one:
+
+- The reader, which is the thread that receives all results, can't do it. Sending pickles the
+  arguments, which runs the user's code, and the reader must never do that.
+- The thread that runs callbacks can't do it either, because a callback may be waiting for that very
+  call.
+
+A backlog therefore has a thread of its own for as long as it is not empty.
+
+The grid's workers are shared and may start at any time, so an `initializer` can't be run up front.
+Each function is instead wrapped in `_Prepared`, which runs the initializer on its first call in
+each worker.
 """
 
 from __future__ import annotations
@@ -34,12 +45,16 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 PREPARED_MAX = 64
-"""How many functions an executor with an initializer remembers, so that each travels once."""
+"""The number of `_Prepared` wrappers that an executor caches, so that each function is sent
+once.
+"""
 _calls = itertools.count()
 
 
 class LimitedFuture(GridFuture):
-    """The future of a call of an executor with a limit. It is running once its call is sent."""
+    """A future of an executor with `max_workers`. It counts as running once its call has been
+    sent.
+    """
 
     begun = False
 
@@ -51,13 +66,13 @@ class LimitedFuture(GridFuture):
         return self._number
 
     def begin(self) -> bool:
-        """Become running. Return False if it is done already."""
+        """Mark the future as running. Return False if it is done already."""
         with self._condition:
             self.begun = not self.is_settled() and self.set_running_or_notify_cancel()
             return self.begun
 
     def cancel(self) -> bool:
-        """As concurrent.futures.Future.cancel."""
+        """Cancel the call if it is still in the backlog, and return whether it is cancelled."""
         with self._condition:
             if not self.begun:
                 self.settle(CANCELLED)
@@ -82,13 +97,24 @@ class _EarlierNames(TypedDict, total=False):
 
 
 class Executor(concurrent.futures.Executor):
-    """The grid as a `concurrent.futures.Executor`.
+    """A `concurrent.futures.Executor` that runs its calls on the grid.
 
-    max_workers: how many of its calls run at a time; None: as many as the grid has slots.
-    initializer: called with `initargs` in each worker process before the first of these calls that
-    runs there; if it fails, calls raise BrokenExecutor. options: what `grid.options` returned;
-    `call_options` is another name for it.
-    Raises ValueError or TypeError if an argument is wrong.
+    Use it in place of a `ProcessPoolExecutor`, or pass it to a library that accepts an executor.
+
+        with grid.Executor() as executor:
+            squares = list(executor.map(pow, range(10), [2] * 10))
+
+    - `max_workers` is the largest number of this executor's calls that run at a time. With None,
+      only the grid's slots limit them.
+    - `initializer` is called with the arguments `initargs` in each worker process, before the first
+      of this executor's calls that runs there. If it fails, the calls raise
+      `concurrent.futures.BrokenExecutor`.
+    - `options` is the result of `grid.options`, and applies to all calls. It may also be passed as
+      the first argument, or under the name `call_options`.
+
+    Raises `ValueError` if `max_workers` is not positive. Raises `TypeError` if `initializer` is not
+    callable, if both `options` and `call_options` are given, or for any other keyword, such as
+    `mp_context`.
     """
 
     def __init__(
@@ -119,10 +145,11 @@ class Executor(concurrent.futures.Executor):
         self._calls = options or call_options or DEFAULT
         self._initializer = initializer
         self._initargs = initargs
-        self._number: tuple[int, ...] = ()  # names the initializer in workers
+        # Workers use this key to remember that they have run the initializer.
+        self._number: tuple[int, ...] = ()
         self._prepared: dict[Any, _Prepared] = {}
         self._lock = threading.RLock()
-        """Guards all that follows. The reader takes it, so nothing that may wait is done under
+        """The lock that guards the attributes below. The reader takes it, so never block under
         it.
         """
         self._room = threading.Condition(self._lock)
@@ -130,21 +157,30 @@ class Executor(concurrent.futures.Executor):
         self._session: Session | None = None
         self._closed = False
         self._broken = ""
-        self._futures: dict[int, GridFuture] = {}  # not done, by id, in the order of their calls
+        # These are the unfinished futures, by `id()`, in the order of their calls.
+        self._futures: dict[int, GridFuture] = {}
         self._printed: list[int] = []
-        """Calls that are done and whose prints were not shown yet."""
+        """The numbers of finished calls whose printed output had not been shown when they ended."""
         self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
         self._feeding = False
-        self._running = 0  # with a limit: calls that are on the grid
+        # With `max_workers`, this counts the calls that have been sent and have not ended.
+        self._running = 0
 
     @property
     def _max_workers(self) -> int:
-        """Libraries read it to see how much to submit at a time."""
+        """The number of calls that can run at once. Libraries read this attribute of standard
+        pools.
+        """
         return self._limit or slots()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """As concurrent.futures.Executor.submit."""
+        """Call `fn(*args, **kwargs)` on the grid, and return its future.
+
+        Raises `RuntimeError` after `shutdown`, and `BrokenExecutor` once the initializer has
+        failed. A function or argument that can't be pickled raises `TypeError`. With `max_workers`,
+        that error is set on the future instead.
+        """
         self._check()
         session, function = current(), self._prepare(fn)
         future: Future[Any]
@@ -169,7 +205,20 @@ class Executor(concurrent.futures.Executor):
         chunksize: int = 1,
         buffersize: int | None = None,
     ) -> Iterator[T]:
-        """As concurrent.futures.Executor.map."""
+        """Call `fn` for each item of `iterables`, and return an iterator of the results in order.
+
+        - `timeout` is a number of seconds, counted from this call. The iterator raises
+          `TimeoutError` if it is still waiting for a result after that time.
+        - `chunksize` is the number of items in each task if the executor has `max_workers`.
+          Otherwise the grid batches the items itself.
+        - With `buffersize=None`, the iterables are read completely before this returns. With a
+          number, they are read gradually. If the executor has `max_workers`, that number is how
+          many tasks are submitted ahead of the results that you have read.
+
+        The iterator raises the exception of a failed call. Raises `ValueError` if `chunksize` or
+        `buffersize` is less than 1, `RuntimeError` after `shutdown`, and `BrokenExecutor` once the
+        initializer has failed.
+        """
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
@@ -190,13 +239,19 @@ class Executor(concurrent.futures.Executor):
         return stage.results(deadline)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """As concurrent.futures.Executor.shutdown."""
+        """Accept no further calls, and wait for the unfinished ones if `wait` is true.
+
+        `cancel_futures=True` cancels the calls that have not started. Without `max_workers`, the
+        executor can't see which calls have started. It then keeps the oldest `grid.slots()`
+        submitted calls, and cancels the other calls and all unfinished maps.
+        """
         with self._lock:
             self._closed = True
             futures = list(self._futures.values())
             stages = list(self._stages)
         if cancel_futures:
-            # Without a limit nobody here knows which calls run: the oldest ones do.
+            # Without a limit we don't know which calls are running, so we assume that the oldest
+            # are.
             for future in (
                 futures if self._limit is not None else futures[slots() :] if futures else ()
             ):
@@ -220,7 +275,9 @@ class Executor(concurrent.futures.Executor):
             raise RuntimeError("cannot schedule new futures after shutdown")
 
     def _adopt(self, session: Session, future: GridFuture) -> None:
-        """Have `shutdown` wait for the future. Raises if that was called already."""
+        """Register a future for `shutdown` to wait for. Raises if the executor is closed or
+        broken.
+        """
         with self._lock:
             self._check()
             self._session = session
@@ -257,7 +314,7 @@ class Executor(concurrent.futures.Executor):
     # ---- with a limit ----
 
     def _submit_in_turn(self, session: Session, call: _Call) -> GridFuture:
-        """Send the call if there is room and no other is before it, else add it to the backlog."""
+        """Send the call if the limit allows it and the backlog is empty. Otherwise queue it."""
         assert self._limit is not None
         with self._lock:
             self._adopt(session, call.future)
@@ -279,7 +336,7 @@ class Executor(concurrent.futures.Executor):
         return call.future
 
     def _feed(self, session: Session) -> None:
-        """Send the calls of the backlog as there is room for them, until it is empty."""
+        """Send the calls of the backlog as the limit allows, until the backlog is empty."""
         limit = self._limit
         assert limit is not None
         try:
@@ -301,7 +358,7 @@ class Executor(concurrent.futures.Executor):
             session.callbacks.end_backlog()
 
     def _send(self, session: Session, call: _Call) -> None:
-        """Send a call that is counted as running. An error of pickling becomes the call's own."""
+        """Send a call that `_running` already counts. An error in sending is set on its future."""
         if not call.future.begin():
             with self._lock:
                 self._running -= 1
@@ -322,7 +379,10 @@ class Executor(concurrent.futures.Executor):
         size: int,
         buffersize: int | None,
     ) -> Iterator[T]:
-        """`map` by calls of `size` items each, at most `buffersize` ahead of the reader."""
+        """Implement `map` for an executor with `max_workers`, by submitting chunks of `size` items.
+
+        At most `buffersize` chunks are submitted ahead of the results that the caller has read.
+        """
         chunks = iter(lambda: list(itertools.islice(rows, size)), [])
         function = partial(_each, fn)
         calls = deque(
@@ -338,7 +398,8 @@ class Executor(concurrent.futures.Executor):
                         None if deadline is None else deadline - time.monotonic()
                     )
                     values.reverse()
-                    while values:  # nothing here keeps alive what was yielded
+                    # Popping each value leaves no reference to it in this generator.
+                    while values:
                         yield values.pop()
             finally:
                 for call in calls:
@@ -372,7 +433,7 @@ class Executor(concurrent.futures.Executor):
             return
         import logging
 
-        # As the standard executors do: the log says why before the executor is broken.
+        # Like the standard executors, log the reason before marking the executor as broken.
         logging.getLogger("concurrent.futures").critical(
             "Exception in initializer: %s", error, exc_info=error
         )
@@ -389,7 +450,9 @@ def _each(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:
 
 
 class _Prepared:
-    """A function to be called in processes where an executor's initializer has run."""
+    """Wraps a function so that an executor's initializer runs before its first call in a
+    process.
+    """
 
     def __init__(
         self,
@@ -405,7 +468,8 @@ class _Prepared:
         self.__qualname__ = function_name(function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        # Functions may travel with globals of their own, and the initializer sets some of them.
+        # A pickled function may come with its own copy of the globals. The initializer usually sets
+        # globals, so it must run once for each copy.
         key = self._number, id(getattr(self._initializer, "__globals__", None))
         if key not in _initialized:
             try:
@@ -426,7 +490,9 @@ _numbered: tuple[int, ...] = (-1, -1, 0, -1)
 
 
 def _number_initializer() -> tuple[int, ...]:
-    """Name an executor with an initializer, in each run of the script alike."""
+    """Return a new key for an executor's initializer. The keys repeat in every run of the
+    script.
+    """
     global _numbered
     task = current().task
     with _numbering:
@@ -435,4 +501,4 @@ def _number_initializer() -> tuple[int, ...]:
 
 
 _initialized: dict[Any, str] = {}
-"""In a worker: executors whose initializer has run here, and how it failed ("": it did not)."""
+"""The initializers that have run in this worker, each with its error message or "" on success."""

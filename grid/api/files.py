@@ -1,10 +1,19 @@
-"""grid.files and grid.File: the job's input files, stored files and parts of both, as paths.
+"""`grid.files` and `grid.File`, which let tasks open a job's files on any machine.
 
-Patterns are relative to the script's folder. A file's path is relative to the working folder, as
-`Path.glob` would return it, with `python job.py` and with `grid submit` alike. Files that are too
-large to be copied to each peer are listed in the job's manifest and fetched for the tasks that get
-them. A file that was given by an absolute path keeps it; one of Python's own library is
-"{stdlib}/os.py" on every machine. Dotfiles are never inputs.
+A `File` is a `pathlib.Path` that stays valid when it is passed to a task on another machine. Its
+content may be in a blob, which is a file that the grid stores under the hash of its content and
+fetches on demand. There are two classes:
+
+- `File` is one of the job's input files. Small inputs are copied to every machine with the script.
+  The others are blobs, which the job's manifest lists by name, and they are fetched only for the
+  tasks that use them.
+- `StoredFile` has content but no path of its own. It is the result of `grid.store` or `File.part`,
+  or a file in `grid://`, the grid's shared filesystem.
+
+Patterns are relative to the script's folder. The resulting paths are relative to the working
+folder, both with `python job.py` and with `grid submit`. A file that was named by an absolute path
+keeps that path. A file of Python's standard library has a path like "{stdlib}/os.py" on every
+machine. Files whose names begin with a dot are never inputs.
 """
 
 from __future__ import annotations
@@ -43,20 +52,25 @@ from grid.ipc.patterns import (
 )
 
 HOLDERS_KNOWN_MAX = 200_000
-"""As many files as grid:// can keep."""
+"""The size above which `_holders` is cleared. It equals the number of files that `grid://` can
+hold.
+"""
 _holders: dict[str, tuple[str, ...]] = {}
-"""Who had the blobs of grid:// when this process listed them."""
+"""The ids of the machines that held each blob of `grid://` when this process listed it."""
 
 
 class File(pathlib.PosixPath):
-    """An input or stored file: a `pathlib.Path` that can be opened anywhere. Paths made from it are
-    plain.
+    """A `pathlib.Path` to an input or stored file, which a task can open on any machine.
+
+    `grid.files` and `grid.store` return these objects. Pass them to tasks as arguments, and the
+    grid fetches the content to the machine where it is needed. Paths that are derived from a
+    `File`, such as its `parent`, are ordinary paths without this ability.
     """
 
     __slots__ = ("_blob", "_name", "size")
 
     size: int
-    """Bytes."""
+    """The size of the file in bytes."""
 
     if sys.version_info >= (3, 12):
 
@@ -65,7 +79,7 @@ class File(pathlib.PosixPath):
             self._set(size, blob, name)
 
         def with_segments(self, *segments: str | os.PathLike[str]) -> pathlib.PosixPath:  # type: ignore[override]
-            """Paths made from this one."""
+            """Return an ordinary path. pathlib calls this for every path derived from this one."""
             return pathlib.PosixPath(*segments)
 
     else:
@@ -85,18 +99,19 @@ class File(pathlib.PosixPath):
 
     def _set(self, size: int, blob: str, name: str) -> None:
         self.size = size
-        # that holds it, if it is no part of the job's archive: it is here before a task that is
-        # given the file
+        # This is the hash of the file's blob, or "" if the file is copied with the script. The blob
+        # is fetched before a task that gets the file starts.
         self._blob = blob
-        # in the manifest, if that is not what the path says; without a blob: where it lies on this
-        # machine
+        # With a blob, this is the file's name in the manifest if that differs from its path.
+        # Without a blob, it is the file's location on this machine if that differs.
         self._name = name
 
     @staticmethod
     def from_blobs(name: str, blobs: Iterable[tuple[str, int, Iterable[str]]]) -> File:
-        """Return the file that consists of these blobs, one after the other. Nothing is fetched.
+        """Return a file called `name` whose content is the concatenation of `blobs`.
 
-        Each is given as (hex BLAKE3, size in bytes, hex ids of peers that probably have it).
+        Each blob is a tuple of its BLAKE3 hash in hex, its size in bytes, and the hex ids of the
+        peers that probably hold it. Nothing is fetched until the file is read.
         """
         return StoredFile(
             posixpath.basename(name),
@@ -104,10 +119,16 @@ class File(pathlib.PosixPath):
         )
 
     def part(self, offset: int = 0, length: int | None = None) -> File:
-        """Return a File of the same name with `length` bytes from `offset` on; None: all the rest.
+        """Return a `File` with the same name that holds `length` bytes, starting at `offset`.
 
-        Like a slice, it ends where this file does. Only what is read of it travels. Raises
-        ValueError for a negative number.
+        With `length=None`, the part extends to the end of the file. Like a slice, it never extends
+        beyond the end. Only the bytes that are read are transferred, so parts let many tasks share
+        one large file:
+
+            step = 64 * 1024 * 1024
+            parts = [file.part(offset, step) for offset in range(0, file.size, step)]
+
+        Raises `ValueError` if `offset` or `length` is negative.
         """
         offset, length = (
             operator.index(offset),
@@ -121,14 +142,14 @@ class File(pathlib.PosixPath):
 
     @property
     def url(self) -> str:
-        """The whole name of a file of the grid, such as "grid://sales/2024/a.csv"; "" for any
-        other.
+        """The full name of a file in `grid://`, such as `"grid://sales/a.csv"`. Empty for other
+        files.
         """
         return self._name if fs.is_url(self._name) else ""
 
     @property
     def extents(self) -> tuple[Extent, ...]:
-        """Where its bytes are."""
+        """The byte ranges of blobs or input files that make up the content, in order."""
         return (
             Extent(
                 self._blob if self._blob and self.size >= PACK_BYTES else self,
@@ -139,10 +160,12 @@ class File(pathlib.PosixPath):
         )
 
     def open(self, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        """As `Path.open`. Of a large file that lies on another peer, only what is read is
-        fetched.
+        """Open the file, with the same arguments as `pathlib.Path.open`.
+
+        If a large file is on another machine, only the bytes that you read are fetched. Stored
+        files and parts are read-only, and raise `PermissionError` for a mode that writes.
         """
-        # The first release had the encoding in second place.
+        # Release 871222d took the encoding as the second argument, and that must keep working.
         if args and not isinstance(args[0], int):
             args = (-1, *args)
         if (
@@ -157,7 +180,11 @@ class File(pathlib.PosixPath):
     def read_text(
         self, encoding: str | None = None, errors: str | None = None, newline: str | None = None
     ) -> str:
-        """Do what `Path.read_text` does from Python 3.13 on, which added `newline`."""
+        """Return the file's content as text.
+
+        `encoding`, `errors` and `newline` have the same meaning as for `open`. Unlike
+        `pathlib.Path.read_text`, this accepts `newline` before Python 3.13 too.
+        """
         with self.open(encoding=io.text_encoding(encoding), errors=errors, newline=newline) as file:
             text: str = file.read()
         return text
@@ -189,7 +216,7 @@ class File(pathlib.PosixPath):
 
 @functools.total_ordering
 class _ByContent:
-    """Compares stored files by name and content, where pathlib would look at their paths."""
+    """A mixin that compares stored files by name and content. Comparing paths would fetch them."""
 
     __slots__ = ()
     _key: tuple[Any, ...]
@@ -205,9 +232,10 @@ class _ByContent:
 
 
 class StoredFile(_ByContent, File):
-    """A read-only File that has a name and content, but no path until something asks for one.
+    """A read-only File that has a name and content, but no path until one is requested.
 
-    That fetches it: `str`, `os.fspath`, `Path(file)`. The path is good on this machine only.
+    `str(file)`, `os.fspath(file)` and `Path(file)` fetch the content and return a path to it. That
+    path is valid only on this machine.
     """
 
     __slots__ = ("__weakref__", "_extents", "_local")
@@ -217,12 +245,14 @@ class StoredFile(_ByContent, File):
 
     def __init__(self, name: str, *extents: tuple[Any, ...]) -> None:
         self._extents = tuple(Extent(*extent) for extent in extents)
-        self._local: tuple[Any, str] = (None, "")  # the task that asked for a path, and that path
+        # This holds the last task that asked for a path, and the path that it got.
+        self._local: tuple[Any, str] = (None, "")
         self._set(sum(extent.length for extent in self._extents), "", name)
         values.holders[id(self)] = self
 
     def __getattr__(self, name: str) -> Any:
-        # pathlib's private fields, which differ between versions of Python, are left unset.
+        # pathlib's private fields differ between versions of Python. We leave them unset, and take
+        # them from an ordinary path when they are needed.
         if name in pathlib.PurePath.__slots__:
             return getattr(pathlib.PosixPath(str(self)), name)
         raise AttributeError(f"'File' object has no attribute {name!r}")
@@ -252,26 +282,26 @@ class StoredFile(_ByContent, File):
 
     @property
     def name(self) -> str:
-        """The name that it was stored under, without a folder."""
+        """The name under which the file was stored, without any folder."""
         return self._name.rpartition("/")[2]
 
     @property
     def extents(self) -> tuple[Extent, ...]:
-        """Where its bytes are."""
+        """The byte ranges of blobs or input files that make up the content, in order."""
         return self._extents
 
     def exists(self, *, follow_symlinks: bool = True) -> bool:
-        """Return True, without fetching it."""
+        """Return True, without fetching the file."""
         return True
 
     is_file = exists
 
     def with_name(self, name: str) -> Any:
-        """Return a plain path in the working folder."""
+        """Return an ordinary path in the working folder, with this name."""
         return pathlib.PosixPath(self.name).with_name(name)
 
     def with_suffix(self, suffix: str) -> Any:
-        """Return a plain path in the working folder."""
+        """Return an ordinary path in the working folder, with the file's name and this suffix."""
         return pathlib.PosixPath(self.name).with_suffix(suffix)
 
     def open(
@@ -282,9 +312,9 @@ class StoredFile(_ByContent, File):
         errors: str | None = None,
         newline: str | None = None,
     ) -> Any:
-        """As `Path.open`, but only what is read is fetched, and the result has no `fileno`.
+        """Open the file for reading, and fetch only the bytes that are read.
 
-        Raises PermissionError for a mode that writes.
+        The returned object has no `fileno`. Raises PermissionError for a mode that writes.
         """
         if not _only_reads(mode):
             raise PermissionError(
@@ -303,11 +333,19 @@ def _only_reads(mode: str) -> bool:
 
 
 def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
-    """Return the input files that the pattern names, sorted.
+    """Return the input files that match `pattern`, as a sorted list of `File` objects.
 
-    `*` and `?` stay within a folder, `**` spans folders, `[abc]` is one of a set; a folder's name
-    means all files in it. "grid://…" names the grid's own files, as they are now.
-    Raises FileNotFoundError when nothing matches.
+        sizes = grid.map(count_words, grid.files("corpus/**/*.txt"))
+
+    The pattern is relative to the script's folder. `*` and `?` match within one folder, `**`
+    matches across folders, and `[abc]` matches one of the listed characters. The name of a folder
+    matches all files in it. Files whose names begin with a dot never match.
+
+    In a submitted job, the inputs are the files that were sent with the script, for example with
+    `grid submit --file`. A pattern that begins with `grid://` instead matches the files that are
+    currently in the grid's shared filesystem.
+
+    Raises `FileNotFoundError` if no file matches.
     """
     text = os.fspath(pattern)
     if fs.is_url(text):
@@ -315,13 +353,14 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     session = attached()
     folder = _script_folder(session)
     submitted = session is not None and bool(session.setup.inputs)
-    # what was sent of it is the same on all machines
+    # For the standard library, a submitted job uses only the files that were sent with it, because
+    # this machine's own library may differ from that of other machines.
     of_library = text == STDLIB or text.startswith(STDLIB + "/")
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
         for file in _listed(session, folder, text):
-            # A link leads to what was fetched here, an absolute path to what lies here: not
-            # everywhere.
+            # Prefer the manifest's entry if the local file may not exist on other machines: if it
+            # has an absolute path, or is a link to or a copy of a fetched input.
             if (
                 str(file) not in found
                 or file.is_absolute()
@@ -329,7 +368,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
                 or _is_copy(session, file)
             ):
                 found[str(file)] = file
-    # its tasks work in another folder
+    # After `grid.connect`, tasks run in a different folder, so each file keeps its absolute path.
     if session is not None and unsent_messages.is_session(session.setup):
         found = {
             text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()
@@ -340,11 +379,12 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
 
 
 def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the peers on which a task that reads this blob had best run."""
+    """Return the ids of the machines that hold `blob`, which are the best places for its tasks."""
     return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
 
 
 def _in_catalogue(pattern: str) -> list[File]:
+    """Return the files in `grid://` that match `pattern`. Raises FileNotFoundError if none does."""
     start = len(split(fs.normal(pattern))[0])
     found = [
         info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"
@@ -360,7 +400,7 @@ def _in_catalogue(pattern: str) -> list[File]:
 
 
 def _is_copy(session: Session, file: File) -> bool:
-    """Return whether what lies at an input's path is an unchanged copy of what was fetched here."""
+    """Return whether the file at an input's path is an unchanged copy of the fetched input."""
     try:
         own, fetched = (
             os.stat(str(file)),
@@ -372,14 +412,14 @@ def _is_copy(session: Session, file: File) -> bool:
 
 
 def _local(folder: str, pattern: str) -> Iterator[File]:
-    """Match the files that lie here, relative to the script's folder."""
+    """Yield the files on this machine that match `pattern`, relative to the script's `folder`."""
     if pattern == STDLIB or pattern.startswith(STDLIB + "/"):
         yield from (File(name, entry.stat().st_size) for name, entry in library(pattern))
         return
     start, _ = split(posixpath.normpath(pattern))
     root = os.path.join(folder, start)
     if os.path.isfile(root):
-        # `file/*` names nothing
+        # A pattern that continues after a file's name, such as `file/*`, matches nothing.
         if start == posixpath.normpath(pattern) and not os.path.basename(root).startswith("."):
             yield File(_to_here(start, folder), os.stat(root).st_size)
         return
@@ -391,7 +431,7 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
 
 
 def _to_here(name: str, folder: str) -> str:
-    """The path, from the working folder, of a file whose name is relative to the script's."""
+    """Convert a `name` relative to the script's `folder` into a path from the working folder."""
     if name.startswith(("/", STDLIB)) or folder == os.getcwd():
         return name
     return os.path.relpath(os.path.join(folder, name))
@@ -414,7 +454,7 @@ def _script_folder(session: Session | None) -> str:
 
 @functools.cache
 def _manifest(session: Session) -> list[tuple[str, int, str]]:
-    """Return name, size and blob of each."""
+    """Return the name, size and blob hash of each input file in the job's manifest."""
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:
         return [
@@ -424,6 +464,7 @@ def _manifest(session: Session) -> list[tuple[str, int, str]]:
 
 
 def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
+    """Yield the files in the job's manifest that match `pattern`."""
     matches = matcher(pattern)
     for name, size, blob in _manifest(session):
         if matches(name):

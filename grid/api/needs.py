@@ -1,4 +1,10 @@
-"""The call by which a function of the API declares that the job needs a feature from here on."""
+"""Lets a function of the API declare that the running job needs a protocol feature.
+
+The machines of one grid may run different releases, and an older release may lack a feature. An API
+function that depends on one calls `need` first. The request goes to the job's leader, the machine
+that runs the script and hands out its tasks. From then on, the leader uses only machines that have
+the feature.
+"""
 
 from __future__ import annotations
 

@@ -1,22 +1,24 @@
 """The registry of all functions that the grid replaces in users' processes.
 
+Scripts and tasks should behave as if they ran in one process. To that end, the grid must notice
+some of their calls, such as `os.chdir` or `open`, and so it wraps those functions.
 docs/reference/patches.md lists the patches and their reasons, and a test compares that list with
 real processes. No other module assigns to a function of the standard library or of a package.
 
-A function gets one wrapper, however many parts of the grid are interested in it. They register
-with `notify`, `observe` or `replace`. The wrapper is meant to pass for the original:
+A function gets one wrapper, however many parts of the grid are interested in it. They register with
+`notify`, `observe` or `replace`. The wrapper should be indistinguishable from the original:
 
 - It is an object, not a function, so it binds as a method only if the original does.
 - It takes all attributes from the original, including `__class__`. It therefore has the same name,
   docstring and signature, and it is pickled to the same bytes.
 - It equals the original and has the same hash, so it is a member of sets like `os.supports_fd`.
-- Arguments reach the original unchanged, and the original raises the errors for bad ones.
+- Arguments reach the original unchanged, so the original raises the errors for invalid arguments.
 - Tracebacks and warnings name the caller's line. Patches from `notify` and `replace` add no frame
-  to the stack at all. For those from `observe`, see `_forwarder`.
+  to the stack at all. For patches from `observe`, see `_forwarder`.
 
-Only `is` and `type()` tell the two apart. Patches last until the process ends.
+Only `is` and `type()` can distinguish the two. Patches last until the process ends.
 
-`import grid` loads this file, so it imports nothing that a script would notice.
+`import grid` loads this file, so it must not import modules that are slow or have side effects.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from types import CodeType, FrameType, FunctionType, MethodType, TracebackType
 from typing import Any, Final, cast
 
 CALL_SITES_MAX: Final = 1024
-"""Lines of users' code for which a forwarding code object is cached. A miss costs a microsecond."""
+"""The number of call sites for which `_forwarder` caches its code. A miss costs a microsecond."""
 FORWARDER_NAME: Final = "<patched call>"
 """The name of the frame that calls an observed function. Its variables are `function`, `args` and
 `kwargs`.
@@ -66,21 +68,25 @@ class Call:
         self.args = args
         self.kwargs = kwargs
         self.frame = frame
-        """The caller's frame. It is None if the interpreter calls, as it does for `atexit`."""
+        """The caller's frame. It is None if the interpreter itself makes the call, as for
+        `atexit`.
+        """
         self.result: Any = None
         self.error: BaseException | None = None
         self.after: list[Hook] = []
-        """A hook that runs before the call may add hooks here that run after this call alone."""
+        """Extra hooks to run after this one call. A hook that runs before the call may add to
+        them.
+        """
 
     def argument(self, position: int, name: str, default: Any = None) -> Any:
         """Return an argument, whether it was passed by position or by keyword."""
         return self.args[position] if position < len(self.args) else self.kwargs.get(name, default)
 
     def path(self, name: str = "path", default: str | None = None) -> str:
-        """Return the first argument as an absolute path.
+        """Return the first argument, whose keyword is `name`, as an absolute path.
 
-        Return "" if it is a descriptor, is relative to one, or is not a valid path. The original
-        function reports invalid paths itself.
+        Return "" if the argument is a file descriptor, is relative to one, or is not a valid path.
+        The original function reports invalid paths itself.
         """
         try:
             path = os.fsdecode(self.argument(0, name, default))
@@ -112,14 +118,15 @@ class _Patch:
     def __init__(self, original: Any) -> None:
         self.original = original
         self.target = original
-        """The function that does the work: the original, or what `replace` has put there."""
+        """The function that does the work. It is the original, unless `replace` was called."""
         self.listeners: list[Callable[[], object]] = []
         self.before: list[Hook] = []
         self.after: list[Hook] = []
 
     def resolve(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> Any:
         """Return the callable that receives the arguments of one call."""
-        if is_finalizing():  # `__del__` methods may still call us, but our modules may be gone
+        # During shutdown, `__del__` methods may still call us although our modules are gone.
+        if is_finalizing():
             return self.target
         for listener in self.listeners:
             listener()
@@ -164,11 +171,12 @@ def _without_our_frames(trace: TracebackType | None) -> TracebackType | None:
 
 @functools.lru_cache(CALL_SITES_MAX)
 def _forwarder(file: str, line: int) -> CodeType:
-    """Return the code of a function that makes a call and claims to stand at this line.
+    """Return the code of a function that forwards a call and appears to be at `file` and `line`.
 
-    A warning is attributed to the frame that called the warning function: its file and line are
-    shown, and its globals decide which filters apply and whether the warning was shown before. An
-    observed function is therefore called from a frame that has those of the real caller.
+    Python attributes a warning to the frame that called the function which warns. That frame's file
+    and line are shown, and its globals decide which filters apply and whether the warning was shown
+    before. An observed function is therefore called from a frame with the file, line and globals of
+    the real caller.
     """
     code = (lambda function, args, kwargs: function(*args, **kwargs)).__code__
     return code.replace(co_filename=file, co_firstlineno=line, co_name=FORWARDER_NAME)
@@ -184,7 +192,7 @@ class _Wrapper:
 
     @property
     def __call__(self) -> Any:
-        """Python calls what this property returns, so the property's frame is gone by then."""
+        """The callable that handles this call. As a property, it leaves no frame on the stack."""
         return object.__getattribute__(self, "_patch").resolve()
 
     def __getattribute__(self, name: str) -> Any:
@@ -211,7 +219,7 @@ class _Wrapper:
 
 
 class _BindingWrapper(_Wrapper):
-    """Stands in for a function that is written in Python, and binds as it does."""
+    """Stands in for a function that is written in Python, and binds as a method in the same way."""
 
     __slots__ = ()
 
@@ -234,12 +242,17 @@ def is_loaded(name: str) -> bool:
 
 
 def notify(name: str, listener: Callable[[], object]) -> None:
-    """Call `listener` just before each call of a function. This is cheaper than `observe`."""
+    """Call `listener` just before each call of the function `name`. This is cheaper than
+    `observe`.
+    """
     _patch(name).listeners.append(listener)
 
 
 def observe(name: str, *, before: Hook | None = None, after: Hook | None = None) -> None:
-    """Show each call of a function to these hooks, in the order in which hooks were registered."""
+    """Run the hooks `before` and `after` around each call of the function `name`.
+
+    Each hook gets a `Call`. Hooks run in the order in which they were registered.
+    """
     patch = _patch(name)
     if before is not None:
         patch.before.append(before)
@@ -248,8 +261,9 @@ def observe(name: str, *, before: Hook | None = None, after: Hook | None = None)
 
 
 def replace(name: str, make: Callable[[Any], Callable[..., Any]]) -> None:
-    """Send all calls of a function to another one. `make` gets the former and returns the
-    latter.
+    """Redirect all calls of the function `name` to a replacement.
+
+    `make` is called with the current implementation, and returns the replacement.
     """
     patch = _patch(name)
     patch.target = make(patch.target)
@@ -259,7 +273,8 @@ def _patch(name: str) -> _Patch:
     """Return the patch of a loaded function, and install its wrapper if it has none yet."""
     owner, attribute = _locate(name)
     original = getattr(owner, attribute, None)
-    # the script has replaced its class, perhaps with a mock, so nobody will call it
+    # The script has replaced the function's class, perhaps with a mock, so there is nothing to
+    # patch.
     if original is None:
         return _Patch(None)
     if isinstance(original, _Wrapper):
@@ -271,7 +286,8 @@ def _patch(name: str) -> _Patch:
     )(patch)
     setattr(owner, attribute, wrapper)
     # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and
-    # the script may have imported it by name. A function that the script itself has defined stays.
+    # the script may have imported it by name, so we patch those places too. We leave the script's
+    # own functions alone.
     module, defined_as = (
         getattr(original, "__module__", None),
         getattr(original, "__name__", attribute),
@@ -284,8 +300,9 @@ def _patch(name: str) -> _Patch:
 
 
 def _attribute(holder: Any, name: str) -> Any:
-    """Look up an attribute without `__getattr__`, with which a task's `__main__` loads
-    definitions.
+    """Return an attribute of `holder`, or None, without calling its `__getattr__`.
+
+    In a worker, the `__getattr__` of `__main__` would load the script's definitions.
     """
     try:
         return cast(Any, type(holder)).__getattribute__(holder, name)
@@ -294,8 +311,9 @@ def _attribute(holder: Any, name: str) -> Any:
 
 
 def _locate(name: str) -> tuple[Any, str]:
-    """Split a dotted name into the loaded module or class that has it, or None, and the last
-    part.
+    """Return the module or class that owns a dotted name, and the name's last part.
+
+    The owner is None if it is not loaded.
     """
     path, _, attribute = name.rpartition(".")
     if not path or path in sys.modules:

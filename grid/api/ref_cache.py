@@ -1,4 +1,7 @@
-"""The loaded values of Refs, and how one task's change to a value is kept from other tasks.
+"""Caches the objects that `grid.Ref`s stand for, and keeps one task's changes from other tasks.
+
+`grid.put` stores an object's pickle as a blob, which is a file named by the hash of its content.
+`Ref.get` loads the object through this cache, in scripts and in workers.
 
 Every task must find a stored object as it was stored. The obvious way is to unpickle it for each
 task, and that is what happens to most objects. It takes microseconds for a configuration, and no
@@ -6,16 +9,17 @@ longer for large arrays and data frames, whose contents are read-only maps of th
 
 A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
 have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is
-slow to load. It takes the object's fingerprint once, and compares it before the next task gets the
-object. After a change, the object is loaded again.
+slow to load. It computes the object's fingerprint, which is a hash of its contents, once. Before
+the next task gets the object, the worker computes the fingerprint again and compares the two. If
+the object has changed, it is loaded again.
 
 Even a fingerprint takes far longer than a very short task. Such tasks get the object *unchecked*,
 and one comparison covers all of them, just before their results leave the worker (`verify`). If the
-object has changed by then, some of those tasks may have seen the change. Their results are
-discarded with the worker, and they run again with a comparison before every task.
+object has changed by then, some of those tasks may have seen the change. The worker and those
+results are discarded, and the tasks run again with a comparison before every task.
 
-A comparison sees what a pickle would contain. It misses a change that a later task of the same
-batch has exactly undone.
+A fingerprint covers the same data as a pickle of the object would. A late comparison misses a
+change that a later task of the same batch has exactly undone.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from grid.api.pickling import serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 
 CACHE_BYTES_MAX: Final = 256 << 20
-"""The total size of the blobs that stay loaded. The least recently used goes first."""
+"""The total size of the blobs that stay loaded. The least recently used blob is evicted first."""
 MAPPED_BYTES_MIN: Final = 1 << 20
 """A mapped blob counts as at least this large, because each one holds a file descriptor."""
 RELOAD_S_MAX: Final = 0.0005
@@ -47,11 +51,11 @@ _IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)
 
 @dataclass(eq=False)
 class _Entry:
-    """One blob, and the object that was loaded from it last."""
+    """One blob, and the object that was most recently loaded from it."""
 
     stored: memoryview
     weight: int
-    """The bytes that it counts against CACHE_BYTES_MAX."""
+    """The number of bytes that this entry counts towards `CACHE_BYTES_MAX`."""
     value: Any = None
     user: object = None
     """The task that got `value` last."""
@@ -59,7 +63,9 @@ class _Entry:
     """The time at which `user` got the value, plus the time spent on comparisons since then."""
     loads: int = 0
     load_s: float = math.inf
-    """The shortest load so far. The first one says little, as it may have imported libraries."""
+    """The duration of the fastest load. The first load may be slow just because it imports
+    modules.
+    """
     fingerprint: int | None = None
     """The fingerprint of `value` as it was loaded. None means that `value` is not reused."""
 
@@ -69,30 +75,37 @@ class RefCache:
 
     def __init__(self) -> None:
         self.running_task: Callable[[], object] = lambda: None
-        """Returns a value that identifies the task that is running in this process."""
+        """A function that returns a value which identifies the task that is running in this
+        process.
+        """
         self.reuses = False
-        """True in workers. They run one task at a time, so a task is done with an object when the
-        next one asks for it."""
+        """True if objects may be reused, which is the case in workers. A worker runs one task at a
+        time, so a task has finished with an object when the next task asks for it.
+        """
         self.checks_late = False
         """True while the running tasks may get objects unchecked."""
         self.overhead_s = 0.0
-        """Time that need not grow with the number of tasks: first loads, and comparisons. The
-        worker subtracts it from its tasks' time and resets it. Otherwise the tasks would seem slow,
-        their bundles would be small, and each bundle needs a comparison of its own.
+        """The time spent on first loads and on comparisons, which doesn't grow with the number of
+        tasks.
+
+        The worker subtracts this from the measured time of its tasks, and resets it. Otherwise the
+        tasks would seem slow and be sent in small batches, each of which needs its own comparison.
         """
         self.is_warming_up = False
         """True during a load whose time will be added to `overhead_s`."""
-        self._lock = threading.RLock()  # an object's pickling methods may ask for another object
+        # The lock is reentrant, because an object's pickling methods may load another stored
+        # object.
+        self._lock = threading.RLock()
         self._entries: OrderedDict[str, _Entry] = OrderedDict()
         self._weight = 0
         self._unchecked: dict[_Entry, None] = {}
         self._tainted = False
 
     def get(self, name: str, size: int, user: object) -> Any:
-        """Return the object in a blob, free of changes by anyone but `user`.
+        """Return the object in the blob `name`, with no changes other than those that `user` made.
 
-        The same user gets the same object again. Raises GridError if the blob is lost, and whatever
-        unpickling raises.
+        `user` identifies the calling task. Consecutive calls by the same user return the same
+        object. Raises GridError if the blob is lost. Errors of unpickling are propagated.
         """
         entry = self._entry(name, size)
         with self._lock:
@@ -137,7 +150,9 @@ class RefCache:
             if entry.loads < 2:
                 self.overhead_s += time.monotonic() - began_s
             entry.loads, entry.load_s = entry.loads + 1, load_s
-            entry.used_s = -math.inf  # tasks that all change the object are found out at once
+            # This forces a comparison before the next use, so that we notice at once if every task
+            # changes the object.
+            entry.used_s = -math.inf
         return value
 
     def _can_reuse(self, entry: _Entry) -> bool:
@@ -181,7 +196,8 @@ class RefCache:
 
 
 def _fingerprint(value: Any, stored: memoryview) -> int | None:
-    from grid.api.pickling.fingerprint import fingerprint  # scripts needn't import ctypes
+    # This is imported late because it needs ctypes, which a script should not have to load.
+    from grid.api.pickling.fingerprint import fingerprint
 
     return fingerprint(value, stored)
 

@@ -1,9 +1,11 @@
-"""`grid.Ref`: objects that `grid.put` has stored, named by their content.
+"""`grid.Ref`, the handle of an object that `grid.put` has stored on the grid.
 
-A task gets the object in place of a Ref that is one of its arguments, or stands directly in a list,
-tuple or dict that is one. Deeper ones, and those that a function captures, stay Refs: call `get()`.
-A task may change its object, and no other task sees that (`ref_cache.py`). Large arrays in it are
-read-only maps of the blob's file.
+The object's pickle is stored as a blob, which is a file named by the hash of its content. A Ref
+holds only that hash and the size, so it is cheap to send. Before a task starts, the worker uses
+`bind` to replace the Refs among its arguments with their objects.
+
+A task may change the object that it gets, and no other task sees the change (see `ref_cache.py`).
+Large arrays in the object are read-only memory maps of the blob's file.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ T = TypeVar("T")
 if TYPE_CHECKING:
 
     class _Argument(Any):  # type: ignore[misc]
-        """Accepted by type checkers wherever a function expects the object itself."""
+        """A base class that lets type checkers accept a Ref in place of the object itself."""
 
 else:
 
@@ -30,7 +32,18 @@ else:
 
 
 class Ref(_Argument, Generic[T]):
-    """Stands for a stored object. `name` is the hex BLAKE3 of its `size` pickled bytes."""
+    """A handle of an object that `grid.put` has stored.
+
+    A task receives the object in place of a `Ref` that is one of its arguments, or that is directly
+    inside a list, tuple or dict argument. A `Ref` that is nested deeper, or that the function
+    captures, stays a `Ref`, and the task calls `get()` on it.
+
+    A task may change the object without affecting other tasks, but large arrays in it are
+    read-only.
+
+    The attribute `size` is the number of bytes of the pickled object, and `name` is their BLAKE3
+    hash in hexadecimal. Two Refs are equal if they have the same `name`.
+    """
 
     __slots__ = ("__weakref__", "name", "size")
 
@@ -40,10 +53,12 @@ class Ref(_Argument, Generic[T]):
         holders[id(self)] = self
 
     def get(self, *, copy: bool = False) -> T:
-        """Return the object as it was stored. Raises GridError if it is lost.
+        """Return the stored object, fetching it from another machine if necessary.
 
-        Calls within one task, or within the script, may return the same object. With `copy`, each
-        call returns a new one, and its large arrays are writable (copy-on-write).
+        Repeated calls within one task, or within the script, may return the same object. With
+        `copy=True`, each call returns a new object whose large arrays are writable (copy-on-write).
+
+        Raises `GridError` if the stored data is lost.
         """
         value: T
         if copy:
@@ -68,18 +83,26 @@ class Ref(_Argument, Generic[T]):
 
 
 def get_shared(ref: Ref[T]) -> T:
-    """Return an object that all callers in this process share, for code that never changes it."""
+    """Return the object of `ref`, shared by all tasks in this process. Callers must not change
+    it.
+    """
     value: T = cache.get(ref.name, ref.size, user=get_shared)
     return value
 
 
 def unload_unused() -> None:
-    """Drop the loaded values of which this process has no Ref any more, and so the Refs in them."""
+    """Drop the cached objects for which this process has no Ref, which frees the Refs inside
+    them.
+    """
     cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
 
 
 def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Return a function of one item, which replaces Refs by their values and calls `function`."""
+    """Return a function that runs one task of `segment`, which holds the arguments of several.
+
+    The returned function takes an item of the segment, replaces its Refs with their objects, and
+    calls `function` with the resulting arguments.
+    """
     if not segment.has_refs:
         return segment.bind(function)
 

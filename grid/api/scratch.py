@@ -1,8 +1,12 @@
-"""`grid.scratch`: files that are neither input nor output, on the disk that holds the peer's blobs.
+"""`grid.scratch`, which gives scripts and tasks paths for temporary files.
 
-A task's scratch files are removed when a later task of its worker asks for one, so that tasks which
-use none pay nothing; a new worker removes those of dead ones. The script's stay until the job
-ends.
+Scratch files are neither input nor output of the job. They are on the same disk as the files that
+the grid stores, so `grid.store` can take one over by renaming it.
+
+Cleaning up after every task would slow down the many tasks that have no scratch files. A task's
+files are therefore removed only when a later task of the same worker process calls `scratch`. The
+first call in a worker also removes the files of dead workers. The script's own scratch files stay
+until the job ends.
 """
 
 from __future__ import annotations
@@ -16,15 +20,21 @@ from grid.api.session.current import current
 
 _lock = threading.Lock()
 _task: tuple[int, int, int] | None = None
-"""In a worker: the last one that had scratch files."""
+"""The last task of this worker that called `scratch`."""
 
 
 def scratch(name: str = "scratch") -> Path:
-    """Return a new path for a temporary file or folder of this name. No other call returns the
-    same.
+    """Return a new path for a temporary file or folder called `name`.
 
-    What is written there lasts as long as the calling task, or script, and never becomes output.
-    `grid.store(path, move=True)` takes it without copying. Raises ValueError if `name` has a "/".
+    The path is in a new, empty folder, so no other call returns the same path. Whatever you write
+    there lasts as long as the calling task or script, and never becomes output of the job.
+    `grid.store(path, move=True)` stores such a file without copying it.
+
+        path = grid.scratch("part.csv")
+        path.write_text(rows)
+        stored = grid.store(path, move=True)
+
+    Raises `ValueError` if `name` is empty, is `.` or `..`, or contains a slash.
     """
     if name in ("", ".", "..") or "/" in name:
         raise ValueError(
@@ -36,7 +46,8 @@ def scratch(name: str = "scratch") -> Path:
     root = Path(
         session.setup.spool, "scratch", session.setup.walls.id if session.setup.walls else ""
     )
-    # which workers in a sandbox may not see
+    # The script's folder is not named by its process id. Sandboxed workers may not see that
+    # process, and would remove the folder as that of a dead worker.
     own = root / (str(os.getpid()) if session.worker else "script")
     with _lock:
         if session.worker and session.task != _task:
@@ -48,7 +59,8 @@ def scratch(name: str = "scratch") -> Path:
             for folder in (*own.glob("*"), *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
-        # tempfile would import random, which each task must then seed
+        # We avoid `tempfile` because it imports `random`, which every later task would have to
+        # seed.
         folder = own / os.urandom(8).hex()
         folder.mkdir(parents=True)
         return folder / name
@@ -57,6 +69,7 @@ def scratch(name: str = "scratch") -> Path:
 def _lives(pid: int) -> bool:
     try:
         os.kill(pid, 0)
-    except OSError:  # or the number is another user's by now
+    # The process is gone, or its id has been reused by another user's process.
+    except OSError:
         return False
     return True

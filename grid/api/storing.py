@@ -1,4 +1,9 @@
-"""`grid.store` and `grid.discard`: files that a job writes and hands on, and their end."""
+"""`grid.store` and `grid.discard`, with which the tasks of a job pass files to each other.
+
+`store` hands a file to the peer, the grid's daemon on this machine. The peer keeps it as a blob,
+which is a file named by the hash of its content, and other machines fetch it on demand. Blobs are
+kept until the job ends, unless the script frees them earlier with `discard`.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +24,31 @@ from grid.api.session.current import current
 from grid.ipc import wire
 
 DISCARDS_MAX = 256
-"""Blobs in one frame, and so in one message to a peer and one event of the log."""
+"""The largest number of blobs in one `Discard` message. It also bounds the resulting message
+between peers and the entry in the job's log.
+"""
 
 
 def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
-    """Store a closed file on the grid until the job ends; return a File of the same name, which
-    costs little to return or pass to tasks, and which they can read anywhere.
+    """Store the file at `path` on the grid, and return a `File` that any task can read.
 
-    The original stays, and later changes to it don't count. With `move` it is gone afterwards, and
-    nothing is copied if it lay at a `grid.scratch` path. A new file that a task stores from its
-    working folder doesn't also travel home as output, unless it lies under `output/`.
+    The `File` has the same name as the original. It is cheap to return from a task or to pass to
+    other tasks, and it stays valid until the job ends or you call `grid.discard`.
 
-    Raises OSError if `path` is no readable file, GridError if there is no room for it.
+        def convert(source):
+            path = grid.scratch("converted.txt")
+            path.write_text(source.read_text().upper())
+            return grid.store(path, move=True)
+
+    Close the file before you store it. By default the original stays, and later changes to it don't
+    affect the stored file. With `move=True` the original is removed, and a file at a `grid.scratch`
+    path is not even copied.
+
+    If a task creates a file in its working folder and stores it, the file is not also returned as
+    output of the job, unless it is below `output/`.
+
+    Raises `OSError` if `path` is not a readable regular file, and `GridError` if the grid has no
+    room for it.
     """
     source = os.path.abspath(path)
     status = os.stat(path)
@@ -40,7 +58,8 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     if status.st_ino in open_inodes(os.path.realpath(source)):
         _flush(status)
     session = current()
-    move = move and not isinstance(path, File)  # other tasks read that path, too
+    # Never remove a `grid.File`, because other tasks may read the same path.
+    move = move and not isinstance(path, File)
     spooled = session.requests.spool_path()
     renamed = move and not os.path.islink(source) and _rename(source, spooled)
     try:
@@ -68,10 +87,14 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
 
 
 def _flush(status: os.stat_result) -> None:
-    """Write out what Python has buffered for a file: `store` is easily called inside its `with`."""
+    """Flush Python's buffers for the file with this `status`.
+
+    It is an easy mistake to call `store` inside the `with` block that writes the file.
+    """
     kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
     for stream in [thing for thing in gc.get_objects() if type(thing) in kinds]:
-        with contextlib.suppress(ValueError, AttributeError):  # it is closed, or has no descriptor
+        # The stream may be closed, or may have no file descriptor.
+        with contextlib.suppress(ValueError, AttributeError):
             if _is_open_on(stream.fileno(), status):
                 stream.flush()
 
@@ -83,16 +106,24 @@ def _is_open_on(descriptor: int, status: os.stat_result) -> bool:
 def _rename(source: str, target: str) -> bool:
     try:
         os.rename(source, target)
-    except OSError:  # it lies on another disk
+    # The source is probably on another filesystem.
+    except OSError:
         return False
     return True
 
 
 def discard(*stored: File | Ref[Any]) -> None:
-    """Free the disk space of what `store` and `put` returned, on all peers, before the job ends.
+    """Free the disk space of stored files and objects on all machines, before the job ends.
 
-    Call it once for each, when all tasks that read it have returned. Parts stand for their whole
-    file. It does nothing for inputs, nor in a task, which might run again. Raises TypeError.
+    Each argument is a `File` from `grid.store` or a `Ref` from `grid.put`. Discard each of them
+    once, after all tasks that read it have returned. Discarding a part of a file discards the whole
+    file.
+
+    Input files are ignored. A call in a task does nothing, because the task might run again and
+    need the data.
+
+    Raises `TypeError` if an argument is neither a `File` nor a `Ref`. To discard a list of files,
+    write `grid.discard(*files)`.
     """
     blobs: list[str] = []
     parted: dict[str, None] = {}

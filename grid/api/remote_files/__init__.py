@@ -1,1 +1,6 @@
-"""Reads and writes files whose contents the peer holds: `grid://` paths and ranges of blobs."""
+"""Reads and writes files whose contents are held by the peer, the grid's daemon.
+
+- `fs.py` has the operations on `grid://`, the grid's shared filesystem.
+- `fs_link.py` sends the requests of those operations to the peer.
+- `extents.py` reads files that consist of byte ranges of stored data, and fetches them on demand.
+"""

@@ -1,7 +1,13 @@
-"""Extents: the ranges of blobs that a `grid.File` is made of, and how a process reads them.
+"""Reads the content of a `grid.File`, which may be stored on other machines.
 
-Rules: a blob that this machine has is read in place. Of any other, only what is read travels, and
-the peer keeps none of it. A file appears under its path whole and read-only, or not at all.
+The content is a sequence of extents. An extent is a byte range of a blob, which is a file that the
+grid stores under the hash of its content, or a byte range of an input file. Scripts and tasks get
+the bytes from the peer, the grid's daemon on this machine, in one of two ways:
+
+- `ExtentReader` reads them as a stream. A blob that is on this machine is read in place. From any
+  other blob, only the ranges that are read are fetched, and the peer doesn't keep them.
+- `materialize` provides a real file, for code that needs a path. That file is read-only, and its
+  path is returned only once it is complete.
 """
 
 from __future__ import annotations
@@ -21,31 +27,38 @@ from grid.api.session.current import current
 from grid.ipc import file_requests, wire
 
 AHEAD_BYTES_MIN = 64 << 10
-"""Fetched at least after a seek: most Parquet footers."""
+"""The smallest number of bytes to fetch after a seek. It covers the footer of most Parquet
+files.
+"""
 AHEAD_BYTES_MAX = 16 << 20
-"""While a file is read straight on, each fetch is twice as long as the last, up to this."""
+"""The limit of read-ahead. During sequential reading, each fetch doubles in size up to this."""
 COPY_BYTES = 1 << 20
 IN_CATALOGUE = ("",)
-"""The holders of a file of grid://. Its catalogue knows them; in a pickle they would change from
-run to run.
+"""The value of `Extent.holders` for a file in `grid://`, the grid's shared filesystem.
+
+The filesystem's catalogue knows the real holders. They change over time, and a task's pickled
+arguments must be the same in every run of the script.
 """
 
 
 class Extent(NamedTuple):
-    """`length` bytes from `offset` on, of a source of `size` bytes."""
+    """A range of `length` bytes that starts at `offset` in a source of `size` bytes."""
 
     source: str | os.PathLike[str]
-    """A blob's hex name, or an input file that has no blob of its own."""
+    """The hash of a blob in hex, or the path of an input file that has no blob of its own."""
     size: int
     offset: int
     length: int
     holders: tuple[str, ...] = ()
-    """Hex ids of peers that had the blob, if the job's leader can't know them."""
+    """The hex ids of peers that held the blob. They are given if the job itself has no record of
+    them.
+    """
 
 
 def cut(extents: Sequence[Extent], offset: int, length: int) -> Iterator[Extent]:
-    """Yield the extents of a range of the file that consists of `extents`; none of them is
-    empty.
+    """Yield the extents that cover `length` bytes from `offset` in the file made of `extents`.
+
+    None of the yielded extents is empty.
     """
     for extent in extents:
         lo, hi = max(offset, 0), min(offset + length, extent.length)
@@ -55,7 +68,7 @@ def cut(extents: Sequence[Extent], offset: int, length: int) -> Iterator[Extent]
 
 
 class ExtentReader(io.RawIOBase):
-    """Reads extents as one seekable file. Reads raise GridError if no peer has the bytes."""
+    """A seekable binary file made of extents. Reading raises GridError if no peer has the bytes."""
 
     mode = "rb"
 
@@ -65,9 +78,9 @@ class ExtentReader(io.RawIOBase):
         self._at = 0
         self._file: io.FileIO | None = None
         self._window = range(0)
-        """The positions whose bytes `_file` has."""
+        """The range of positions whose bytes are available in `_file`."""
         self._shift = 0
-        """From a position to its offset in `_file`."""
+        """The number to add to a position to get its offset in `_file`."""
 
     def readable(self) -> bool:
         return True
@@ -111,7 +124,7 @@ class ExtentReader(io.RawIOBase):
         return count
 
     def _positioned(self, wanted: int) -> io.FileIO:
-        """Return a file whose next byte is the one at the present position."""
+        """Return an open file at the current position, and fetch about `wanted` bytes if needed."""
         if self._file is None or self._at not in self._window:
             ahead = (
                 min(2 * len(self._window), AHEAD_BYTES_MAX) if self._at == self._window.stop else 0
@@ -139,8 +152,8 @@ class ExtentReader(io.RawIOBase):
 
 
 def is_at_hand(extent: Extent) -> bool:
-    """Return whether the extent's whole source is on this machine, so that a path to it costs
-    nothing.
+    """Return whether the extent's whole source is on this machine, so that no download is
+    needed.
     """
     file, whole = _open(extent._replace(length=1))
     file.close()
@@ -148,7 +161,7 @@ def is_at_hand(extent: Extent) -> bool:
 
 
 def _open(extent: Extent) -> tuple[io.FileIO, bool]:
-    """Return a file with the extent's bytes, and whether that is its whole source."""
+    """Open a file with the extent's bytes. Return it, and whether it holds the whole source."""
     if extent.holders == IN_CATALOGUE:
         into = fs_link.staging_path()
     else:
@@ -161,7 +174,10 @@ def _open(extent: Extent) -> tuple[io.FileIO, bool]:
 
 
 def _fetch(extent: Extent, into: str = "") -> str:
-    """Return the path of the extent's source, or `into` if the extent alone was written there."""
+    """Fetch an extent, and return the path of a file that contains it.
+
+    If the path is `into`, the file holds only the extent. Otherwise it holds the whole source.
+    """
     source, size, offset, length, holders = extent
     if not isinstance(source, str):
         return os.fspath(source)
@@ -179,9 +195,10 @@ def _fetch(extent: Extent, into: str = "") -> str:
 
 
 def materialize(name: str, extents: Sequence[Extent]) -> str:
-    """Return the absolute path of a file of this name and content. Raises GridError, OSError.
+    """Return the absolute path of a file called `name` whose content is `extents`.
 
-    Whole blobs get a path that all of the job's processes here share. A part is a scratch file.
+    A file made of whole blobs is shared by all of the job's processes on this machine. Any other
+    file is copied to a scratch path. Raises GridError or OSError if that fails.
     """
     whole = all(extent.length == extent.size for extent in extents)
     blobs = [extent.source for extent in extents if isinstance(extent.source, str)]
@@ -189,7 +206,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         return os.path.abspath(extents[0].source)
     if not whole:
         return _copy(extents, str(scratch(name)))
-    if len(blobs) == 1 and current().setup.lent:  # only the peer can make a link there
+    # The blobs are mounted read-only here, so only the peer can create a link beside them.
+    if len(blobs) == 1 and current().setup.lent:
         path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
         with contextlib.suppress(GridError):
             if not os.path.exists(path):
@@ -200,11 +218,13 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     temporary = current().requests.spool_path()
     if len(blobs) == 1:
-        source = _fetch(extents[0])  # each time: the peer notices if somebody has written to it
+        # Ask every time, so that the peer can detect that a task has modified the blob's file.
+        source = _fetch(extents[0])
         if not (os.path.exists(path) and os.path.samefile(path, source)):
             _link(source, temporary)
             os.replace(temporary, path)
-            if os.path.lexists(temporary):  # another process has just made the same link
+            # `os.replace` does nothing if another process has just made the same hard link.
+            if os.path.lexists(temporary):
                 os.unlink(temporary)
     elif not os.path.exists(path):
         os.replace(_copy(extents, temporary), path)
@@ -213,7 +233,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
 
 def _link(source: str, path: str) -> None:
     try:
-        os.link(source, path)  # programs that resolve a symbolic link would lose the suffix
+        # Prefer a hard link, because a program that resolves a symbolic link loses the suffix.
+        os.link(source, path)
     except OSError:
         os.symlink(source, path)
 

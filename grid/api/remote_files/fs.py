@@ -1,10 +1,16 @@
-"""Files in `grid://`, for commands, scripts and tasks. `grid.data.filesystem` offers the same to
-fsspec.
+"""The operations on `grid://`, the filesystem that all machines of a grid share.
 
-Paths may be given with or without "grid://". A folder exists while there is a file in it. A file
-appears whole, with its copies on disk, or not at all; one that is open stays as it was when it was
-opened. Everything here raises OSError as `os` does, and `grid.ipc.control_client.NoPeer` if no peer
-runs on this machine.
+Commands, scripts and tasks use these functions, and `grid.data.filesystem` wraps them for fsspec.
+Each operation is a request to the peer, the grid's daemon on this machine (see `fs_link.py`). A
+replicated catalogue maps each path to a blob, which is the file's content stored under its hash.
+
+- Paths may be given with or without "grid://".
+- A folder exists for as long as it contains a file.
+- Writes are atomic. A file appears only when it is complete and its copies are on disk.
+- A file that is open for reading keeps the content that it had when it was opened.
+
+The functions raise OSError like those of `os`. They raise `grid.ipc.control_client.NoPeer` if no
+peer runs on this machine.
 """
 
 from __future__ import annotations
@@ -25,45 +31,55 @@ from grid.ipc import file_requests
 from grid.ipc.patterns import has_magic, matcher, split
 
 BATCH_FILES: Final = 400
-"""In one request: with the longest paths they still fit an entry of the catalogue's log."""
+"""The largest number of files in one request. Even with the longest paths, that many fit into one
+entry of the catalogue's log.
+"""
 BATCH_BYTES: Final = 128 << 20
-"""Staged at a time, unless one file is larger: a second of a gigabit."""
+"""The size at which `put` ends a batch of files. A gigabit link transfers this in about a
+second.
+"""
 LISTING_TRIES: Final = 8
-"""A listing begins again when the catalogue's leader changes between its pages."""
+"""The number of attempts at a listing. A long listing takes several requests, and must start again
+if the catalogue's leader changes between them.
+"""
 STALE: Final = "Most of the machines that keep the names in grid:// are away. What they have changed meanwhile is not known here"
 
 
 class Info(NamedTuple):
-    """A file, or a folder, which has only a path. blob: hex BLAKE3 of the content. modified_s: unix
-    time.
-    """
+    """The metadata of a file or a folder. A folder has only a `path`."""
 
     path: str
     size: int = 0
     blob: str = ""
+    """The BLAKE3 hash of the content, in hex."""
     modified_s: float = 0.0
+    """The time of the last write, in seconds since the Unix epoch."""
     holders: Sequence[str] = ()
+    """The hex ids of the reachable machines that hold a copy."""
     signed: bool = False
-    """Only from `stat`: whether it is a view that a member that may submit has put there."""
+    """True if the file is an SQL view that was stored by a member with the right to submit jobs.
+    Only `stat` sets this.
+    """
 
     @property
     def copies(self) -> int:
-        """On how many machines that answer it lies; `holders` has their hex ids."""
+        """The number of reachable machines that hold a copy."""
         return len(self.holders)
 
     @property
     def is_dir(self) -> bool:
-        """Whether it is a folder."""
+        """True for a folder."""
         return not self.blob
 
     @property
     def url(self) -> str:
-        """Its path with "grid://"."""
+        """The path with the prefix "grid://"."""
         return SCHEME + self.path
 
     def open(self) -> IO[bytes]:
-        """Open this content for reading, whatever its path stands for by now. Only what is read
-        travels.
+        """Open this version of the file for reading, even if its path has been overwritten since.
+
+        Only the bytes that are read are fetched. Raises IsADirectoryError for a folder.
         """
         from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader
 
@@ -75,13 +91,15 @@ class Info(NamedTuple):
 
 
 class Listing(list[Info]):
-    """Files and folders, sorted by path, as they were at one moment."""
+    """A snapshot of files and folders, sorted by path."""
 
     stale = False
-    """Most of the machines that keep the names were away, and may know of later changes."""
+    """True if most of the catalogue's machines were unreachable, so recent changes may be
+    missing.
+    """
 
     def warn_if_stale(self) -> Listing:
-        """Return itself, after a warning if it is stale. A process warns once."""
+        """Warn if the listing is stale, at most once in a process. Return the listing."""
         if self.stale:
             from grid.api.errors import warn
 
@@ -90,13 +108,14 @@ class Listing(list[Info]):
 
 
 def is_url(text: object) -> bool:
-    """Return whether this is a string that begins with "grid://"."""
+    """Return whether `text` is a string that begins with "grid://"."""
     return isinstance(text, str) and text.startswith(SCHEME)
 
 
 def normal(path: str) -> str:
-    """Return a path as the catalogue has it: without "grid://", dots and spare slashes. The root is
-    "".
+    """Return `path` in the catalogue's form, without "grid://", "." or "..", or extra slashes.
+
+    The root is "". Raises OSError if the path is not valid UTF-8.
     """
     try:
         path.encode()
@@ -108,27 +127,31 @@ def normal(path: str) -> str:
 
 
 def error(number: int, path: str) -> OSError:
-    """Return the usual error of this number about a path in `grid://`."""
+    """Return an OSError with the errno `number` and its standard message, for a path in
+    `grid://`.
+    """
     return OSError(number, os.strerror(number), SCHEME + normal(path))
 
 
 def stat(path: str) -> Info:
-    """Return what a path stands for."""
+    """Return the metadata of a file or folder. Raises FileNotFoundError if there is none."""
     return next(iter(_list(normal(path), 0)), Info(""))
 
 
 def ls(path: str = "", recursive: bool = False) -> Listing:
-    """Return what a folder holds, or with `recursive` all files below it. Of a file, return
-    itself.
+    """Return the entries of a folder, or all files below it if `recursive` is true.
+
+    If `path` is a file, the listing holds just that file.
     """
     return _list(normal(path), -1 if recursive else 1)
 
 
 def glob(pattern: str) -> Listing:
-    """Return the files that a pattern names, as `grid.files` reads it; none if nothing matches."""
+    """Return the files that match `pattern`, in the syntax of `grid.files`. There may be none."""
     pattern = normal(pattern)
     with contextlib.suppress(FileNotFoundError):
-        return _list(pattern, -1)  # a name may hold "[" or "*"
+        # Try the pattern as a literal path first, because a name may contain "[" or "*".
+        return _list(pattern, -1)
     if has_magic(pattern):
         with contextlib.suppress(FileNotFoundError):
             found, matches = _list(split(pattern)[0], -1), matcher(pattern)
@@ -159,7 +182,11 @@ def read_bytes(path: str) -> bytes:
 
 
 def write_bytes(path: str, data: bytes, overwrite: bool = True) -> None:
-    """Write a file. Without `overwrite`, all but one of those who try get FileExistsError."""
+    """Write `data` to a file.
+
+    If `overwrite` is false and the file exists, this raises FileExistsError. Of several concurrent
+    writers, only one then succeeds.
+    """
     with Upload(path, overwrite) as file:
         file.write(data)
 
@@ -174,27 +201,29 @@ def open(path: str, mode: str = "rb") -> IO[bytes]:
 
 
 class Upload(io.BufferedWriter):
-    """A file that appears in `grid://` when it is closed, unless an exception has come in
-    between.
+    """A file that is written locally, and appears in `grid://` when it is closed.
+
+    If it is closed because of an exception, its content is discarded. With `autocommit=False`, it
+    appears only when `commit` is called.
     """
 
     def __init__(self, path: str, overwrite: bool = True, autocommit: bool = True) -> None:
         self.path, self.autocommit, self._overwrite = normal(path), autocommit, overwrite
         self._handling = sys.exception()
         self._staged = link.staging_path()
-        # By descriptor: pandas would take a `name` for the place to write to.
+        # Open by descriptor, because pandas would write directly to the path in a `name` attribute.
         super().__init__(
             io.FileIO(os.open(self._staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
         )
 
     def close(self) -> None:
-        """Return when the file has its name and its copies; without `autocommit`, leave that to
-        `commit`.
+        """Close the file and, with `autocommit`, wait until it is stored in `grid://` with its
+        copies.
         """
         if self.closed:
             return
-        # Wrappers, such as that for text, close it without a word of the exception that ends their
-        # block.
+        # A wrapper such as TextIOWrapper just calls `close` when an exception ends its `with`
+        # block. We therefore check for an exception that was raised since the file was opened.
         raised = sys.exception()
         failed = (
             raised.code
@@ -209,7 +238,7 @@ class Upload(io.BufferedWriter):
             self.commit()
 
     def commit(self) -> None:
-        """Have the file appear."""
+        """Store the written content in `grid://` under the file's path."""
         try:
             super().close()
             link.ask(
@@ -222,7 +251,7 @@ class Upload(io.BufferedWriter):
             _unlink(self._staged)
 
     def discard(self) -> None:
-        """Forget what was written."""
+        """Close the file and delete what was written, without storing it."""
         _unlink(self._staged)
         super().close()
 
@@ -238,10 +267,11 @@ def put(
     overwrite: bool = True,
     done: Callable[[int, int], object] | None = None,
 ) -> int:
-    """Copy local files into `grid://`, each given as (local path, path there). Return the fewest
-    copies of any.
+    """Copy local files into `grid://`, and return the lowest number of copies that any file got.
 
-    They appear some hundred at a time; after each batch `done` gets its number of files and bytes.
+    Each item of `files` is a pair of a local path and a path in `grid://`. The files appear in
+    batches of up to `BATCH_FILES`. After each batch, `done` is called with the batch's number of
+    files and bytes.
     """
     copies = []
     for batch, size in _batches(files):
@@ -277,8 +307,11 @@ def _batches(files: Iterable[tuple[Any, str]]) -> Iterator[tuple[list[tuple[Any,
 
 
 def remove(*paths: str, recursive: bool = False) -> int:
-    """Remove files, and with `recursive` folders, each at once. Return the number of files."""
-    # what is in a folder before the folder
+    """Remove files, and also folders if `recursive` is true. Return the number of files removed.
+
+    Each path is removed atomically.
+    """
+    # The reverse order removes a folder's contents before the folder itself.
     names = tuple(sorted({normal(path) for path in paths}, reverse=True))
     starts = range(0, len(names), BATCH_FILES)
     return sum(
@@ -290,10 +323,10 @@ def remove(*paths: str, recursive: bool = False) -> int:
 def rename(
     source: str, target: str, overwrite: bool = True, *, replace: bool = False, copy: bool = False
 ) -> int:
-    """Rename a file or a folder in one step, and return the number of files. No content moves.
+    """Rename a file or a folder atomically, and return the number of files. No content is copied.
 
-    A file replaces a file if `overwrite`, a folder replaces a folder if `replace`. With `copy` the
-    source stays.
+    An existing target file is replaced only if `overwrite` is true, and an existing target folder
+    only if `replace` is true. If `copy` is true, the source is kept.
     """
     return int(
         link.ask(

@@ -1,8 +1,13 @@
-"""How a process reaches `grid://`: its requests, and their way to this machine's peer.
+"""Sends requests about `grid://`, the grid's shared filesystem, to the peer on this machine.
 
-A process of a submitted job asks over its own channel. Any other, those of `python job.py`
-included, is the user's own and uses the control socket. Contents pass as files in a folder that
-both can reach.
+The peer is the grid's daemon, and `fs.py` builds the requests. There are two routes:
+
+- A script or task of a job on a real peer uses the socket that it already has to that peer.
+- Any other process, such as a command or a plain `python job.py`, runs with the user's own rights.
+  It connects to the peer's control socket.
+
+File contents are not sent over either socket. They are passed as files in a folder that both
+processes can access.
 """
 
 from __future__ import annotations
@@ -24,12 +29,16 @@ if TYPE_CHECKING:
 SCHEME: Final = "grid://"
 BUSY_TRIES: Final = 6_000
 BUSY_PAUSE_S: Final = 0.1
-"""While other threads and processes have all of the control socket's places: ten minutes in all."""
+"""The pause before another attempt, if the control socket has no free connection. With
+`BUSY_TRIES`, we keep trying for ten minutes.
+"""
 
 
 def ask(request: Request, about: str = "") -> Any:
-    """Return the peer's answer. about: the path that an error names. Raises OSError, ControlError,
-    GridError.
+    """Send `request` to the peer, and return the result.
+
+    Raises OSError if the operation fails. The error names the path `about` unless the peer names
+    another. Raises ControlError or GridError if the peer can't serve the request.
     """
     data, session = msgspec.msgpack.encode(request), _job()
     answer = json.loads(
@@ -42,25 +51,28 @@ def ask(request: Request, about: str = "") -> Any:
 
 
 def staging_path() -> str:
-    """Return a new path for a file that the peer is to take or to write. Raises NoPeer."""
+    """Return a new path for passing a file to or from the peer. Raises NoPeer if no peer runs."""
     if (session := _job()) is not None:
         return session.requests.spool_path()
     from grid.ipc.control_client import Client, home_folder
 
     folder = home_folder() / "staging"
     if not folder.is_dir():
-        Client.open(folder.parent).close()  # says why
+        # The folder is missing, so try to connect. That raises an error which explains the cause.
+        Client.open(folder.parent).close()
     return str(folder / f"file-{os.getpid()}-{os.urandom(8).hex()}")
 
 
 def _job() -> Session | None:
-    """Return this process's session if it is with a real peer. Commands don't even import
-    sessions.
+    """Return this process's session if it is connected to a real peer, and else None.
+
+    The session's module is looked up and not imported, so that commands don't have to load it.
     """
     current: Any = sys.modules.get("grid.api.session.current")
     session: Session | None = (
         current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
     )
+    # An embedded grid and an in-process session have a peer id of all zeros.
     return session if session is not None and session.setup.peer.strip("0") else None
 
 
@@ -75,4 +87,4 @@ def _control(data: bytes) -> Any:
             if error.code != "busy" or not left:
                 raise
         time.sleep(BUSY_PAUSE_S)
-    raise AssertionError
+    raise AssertionError(f"the last of {BUSY_TRIES} attempts neither returned nor raised")
