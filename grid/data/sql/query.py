@@ -60,8 +60,8 @@ def sql(text: str, /, **tables: Any) -> Result:
 
     The rows of the result stay on the grid until you read them.
 
-    `text` is the query, in DataFusion's dialect. It can refer to a table by a path in quotes (`FROM
-    'sales/*.parquet'`), by the name of a keyword argument, or by the name of a view that was
+    `text` is the query, in DataFusion's dialect. It can refer to a table by a path in quotes
+    (`FROM 'sales/*.parquet'`), by the name of a keyword argument, or by the name of a view that was
     defined with `grid view`.
 
     Each keyword argument in `tables` defines one table. Its value can be:

@@ -120,6 +120,7 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
             # These partitions may wait for each other, so DataFusion must run them concurrently.
             streams = [frame.execute_stream()]
         else:
+            # Read the partitions one after another, which keeps the rows in their files' order.
             streams = [
                 context.execute(physical, partition)
                 for partition in range(physical.partition_count)

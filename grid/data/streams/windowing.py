@@ -27,20 +27,18 @@ from typing import Any, NamedTuple
 
 @dataclass(frozen=True)
 class Window:
-    """The aggregated events of one key in one time window, as `grid.windows` yields them.
-
-    - `start` and `end` are the window's bounds in seconds since 1970. The window includes `start`
-      and excludes `end`.
-    - `key` is the key that `parse` returned for these events.
-    - `count` is the number of events.
-    - `value` is the result of combining the events' values with `reduce`.
-    """
+    """The aggregated events of one key in one time window, as `grid.windows` yields them."""
 
     start: float
+    """The start of the window in seconds since 1970. An event at this time is included."""
     end: float
+    """The end of the window in seconds since 1970. An event at this time is not included."""
     key: Any
+    """The key that `parse` returned for these events."""
     count: int
+    """The number of events."""
     value: Any
+    """The result of combining the events' values with `reduce`."""
 
 
 class Rules(NamedTuple):
