@@ -1,13 +1,25 @@
-"""Everything that the grid asks of the operating system beyond POSIX.
+"""Wraps the facilities of the operating system that the grid needs beyond POSIX.
 
-Each function here uses a facility of Linux where this machine and this Python offer it, and a POSIX
-fallback where they don't. The choice is made by looking for the facility, never by the name of the
-system, because Pythons for Linux differ too: conda-forge's has no `os.memfd_create`. Only the
-sandbox (`grid/worker/sandbox`) makes Linux calls of its own, and it is absent without them.
+Each function here uses a Linux facility if this machine and this Python offer it, and a POSIX
+fallback otherwise. The code tests for the facility instead of the system's name, because builds of
+Python for Linux differ too. For example, conda-forge's build has no `os.memfd_create`. Outside this
+package, only the sandbox (`grid/worker/sandbox`) makes Linux-specific calls, and it is unavailable
+without them.
 
-Start with `features.py`, which also has the switch that forces every fallback. Users' processes
-import this package, so it needs only the standard library. The exception is `resources.py`, which
-uses psutil and is for the peer and the command line.
+- `features.py` detects the facilities, and has the switch that forces every fallback. Start here.
+- `appends.py` reports files that C code and subprocesses open for appending.
+- `capacity.py` finds the cores and memory that this process may use.
+- `files.py` has operations on files and descriptors.
+- `host.py` identifies the machine.
+- `loader.py` handles environment variables that are read at process start.
+- `memory.py` creates and shares in-memory files.
+- `notifications.py` watches folders for changes.
+- `processes.py` inspects this process and controls its children.
+- `resources.py` measures memory use.
+- `sockets.py` has helpers for Unix sockets.
+
+Users' processes import this package, so it depends only on the standard library. The exception is
+`resources.py`, which needs psutil and is used only by the grid's own processes.
 """
 
 import os
@@ -20,6 +32,7 @@ if sys.platform == "win32":
     )
 
 ENVIRONMENT_AT_IMPORT = dict(os.environb)
-"""See `processes.initial_environment`. Other modules here are imported only when they are
-needed.
+"""The environment at the time when grid was imported, which is the fallback of
+`processes.initial_environment`. It is captured here because the other modules of this package are
+imported only on demand.
 """

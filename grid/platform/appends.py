@@ -1,24 +1,27 @@
-"""Finds out which new files a worker's C code and programs open for appending.
+"""Finds out which new files a task opens for appending from C code or from a subprocess.
 
-When a task runs `echo done >> log.txt` and there is no such file yet, the line must later be added
-to other tasks' lines. After `echo done > log.txt`, it must replace them. Both leave the same file
-and cause the same inotify events. Only the flags of the system call differ, and no patch of Python
-sees a call that is made by C code or by another process.
+Tasks run in worker processes, and the files that they write are merged afterwards. When a task runs
+`echo done >> log.txt` and there is no such file yet, its line must be added to the lines from other
+tasks. After `echo done > log.txt`, its line must replace them. Both commands leave the same file
+and cause the same inotify events. Only the flags of the system call differ, and patching Python
+can't reveal a call that is made by C code or by another process.
 
-Linux can report such calls (seccomp user notification, see seccomp_unotify(2)):
+Linux can report such calls through seccomp user notification (see seccomp_unotify(2)):
 
 1. The worker installs a filter that matches `open` with O_APPEND and O_CREAT. Its threads and all
    processes that it starts inherit the filter. No other system call is affected.
-2. The worker hands the filter's listener to its fork server. That process must do the listening:
-   C code may hold the worker's GIL while it opens a file, and many systems let a process read only
-   the memory of its descendants.
-3. The kernel pauses each matching call. The fork server reads the path, writes it to the worker's
-   log if the file is absent or empty, and lets the call continue unchanged.
+2. The worker passes the filter's listener, a file descriptor, to the fork server (the process that
+   forked the worker). The worker can't listen itself, because C code may hold its GIL while opening
+   a file. The listener must also be an ancestor, because many systems let a process read only the
+   memory of its descendants.
+3. The kernel pauses each matching call. The fork server reads the path from the caller's memory. If
+   the file is absent or empty, the fork server writes the path to the worker's log file. It then
+   lets the call continue unchanged.
 4. The worker reads the log when the task has ended.
 
 This is bookkeeping, not a security measure. An ordinary user may install a filter only in a process
-that can gain no privileges. The sandbox is such a place. Outside it we go without the filter rather
-than break `sudo`, so the fallback is that nothing is reported.
+that has given up the ability to gain privileges. Workers in the sandbox have done so. Doing the
+same outside the sandbox would break `sudo`, so there we install no filter and nothing is reported.
 """
 
 from __future__ import annotations
@@ -37,14 +40,14 @@ from typing import Final, NamedTuple
 from grid.platform.features import HAS_PROC, c_function
 
 KERNEL_MIN: Final = (5, 9)
-"""Older kernels can't let a call continue, or don't say when the last user of a filter has
-ended.
+"""The oldest supported Linux version. Older kernels either can't let a paused call continue, or
+don't report when the last process that uses a filter has ended.
 """
 PATH_BYTES_MAX: Final = 4096
 
 
 class _Abi(NamedTuple):
-    """An architecture's AUDIT_ARCH value, and its numbers of system calls."""
+    """An architecture's AUDIT_ARCH value and its system call numbers."""
 
     audit: int
     seccomp: int
@@ -56,7 +59,8 @@ _ABI: Final = {
     "x86_64": _Abi(0xC000003E, 317, 257, 2),
     "aarch64": _Abi(0xC00000B7, 277, 56, 0xFFFFFFFF),
 }.get(os.uname().machine)
-_LOAD, _AND, _JUMP, _EQUAL, _RETURN = 0x20, 0x54, 0x05, 0x15, 0x06  # instructions of classic BPF
+# These are instruction codes of classic BPF, the language of seccomp filters.
+_LOAD, _AND, _JUMP, _EQUAL, _RETURN = 0x20, 0x54, 0x05, 0x15, 0x06
 _NUMBER_AT, _ARCHITECTURE_AT, _ARGUMENTS_AT = 0, 4, 16  # offsets in struct seccomp_data
 _ALLOW, _NOTIFY = 0x7FFF0000, 0x7FC00000
 _SET_MODE_FILTER, _SPEC_ALLOW, _NEW_LISTENER, _WAIT_KILLABLE = 1, 4, 8, 32
@@ -79,7 +83,8 @@ def connect(descriptor: int) -> None:
 
 
 def start(root: str, log: str) -> None:
-    """Have appends to new files below `root` written to `log`, if that is possible here.
+    """Start recording in the file `log` which new files below `root` are opened for appending. Do
+    nothing if the system can't report that.
 
     Call this at most once, before the process starts a thread.
     """
@@ -89,13 +94,15 @@ def start(root: str, log: str) -> None:
 
 
 def disconnect() -> None:
-    """Close the connection before users' code runs. What `start` has set up keeps working."""
+    """Close the connection to the fork server before the user's code runs. A filter that `start`
+    has installed keeps working.
+    """
     if _connection is not None:
         _connection.close()
 
 
 def take(log: str) -> list[str]:
-    """Return the absolute paths in a log, and empty it."""
+    """Return the absolute paths that the log file holds, and delete the file."""
     try:
         with open(log, "rb") as file:
             os.unlink(log)
@@ -105,7 +112,9 @@ def take(log: str) -> list[str]:
 
 
 def _install_filter() -> int:
-    """Return the descriptor of the new filter's listener, or -1 if there can be none here."""
+    """Install the filter and return its listener's descriptor. Return -1 if the system doesn't
+    allow it.
+    """
     system_call = c_function("syscall")
     version = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
     if (
@@ -121,7 +130,8 @@ def _install_filter() -> int:
         b"".join(struct.pack("=HBBI", *each) for each in instructions)
     )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
-    # since Linux 5.19, it keeps signals from interrupting a call that is being read
+    # _WAIT_KILLABLE keeps signals from interrupting a call while the fork server handles it. The
+    # flag needs Linux 5.19, so the second attempt omits it.
     for extra in (_WAIT_KILLABLE, 0):
         numbers = map(
             ctypes.c_long, (_ABI.seccomp, _SET_MODE_FILTER, _NEW_LISTENER | _SPEC_ALLOW | extra)
@@ -132,8 +142,11 @@ def _install_filter() -> int:
 
 
 def _instructions(abi: _Abi) -> list[tuple[int, int, int, int]]:
-    """Return the filter. An instruction has a code, how many to skip if true and if false, and a
-    value.
+    """Return the filter's BPF program.
+
+    Each instruction holds a code, the number of instructions to skip if a test is true, the number
+    to skip if it is false, and an operand. The flags are the third argument of `openat` and the
+    second argument of `open`.
     """
     wanted = os.O_APPEND | os.O_CREAT
     return [
@@ -156,30 +169,36 @@ def _instructions(abi: _Abi) -> list[tuple[int, int, int, int]]:
 
 
 class AppendMonitor:
-    """Answers the listeners of all workers, from within the fork server's poll loop."""
+    """Handles the paused calls of all workers, as part of the fork server's poll loop."""
 
     def __init__(self, poll: select.poll) -> None:
         self._poll = poll
         self._listeners: dict[int, list[str]] = {}
-        """The root and the log of each listener. A listener lasts as long as its processes do."""
+        """The root folder and the log file of each listener, by descriptor. A listener stays open
+        until all processes that use its filter have ended.
+        """
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
         self.connection = theirs.detach()
         """Each worker inherits this descriptor, and sends its listener through it."""
         poll.register(self.socket, select.POLLIN)
 
     def handle(self, descriptor: int, events: int) -> bool:
-        """Deal with an event of the poll. Return False if the descriptor is none of ours."""
+        """Handle one event from the poll loop. Return False if the descriptor doesn't belong to
+        this monitor.
+        """
         if descriptor == self.socket.fileno():
             message, listeners, _, _ = socket.recv_fds(self.socket, 2 * PATH_BYTES_MAX, 1)
             for listener in listeners:
                 self._listeners[listener] = os.fsdecode(message).split("\0")
                 self._poll.register(listener, select.POLLIN)
-                with contextlib.suppress(OSError):  # it is faster, since Linux 6.6
+                with contextlib.suppress(OSError):
+                    # This flag only improves speed, and kernels before 6.6 reject it.
                     fcntl.ioctl(listener, _SET_FLAGS, _WAKE_ON_SAME_CORE)
         elif descriptor not in self._listeners:
             return False
         elif events & select.POLLIN:
-            with contextlib.suppress(OSError):  # the caller was killed or interrupted
+            with contextlib.suppress(OSError):
+                # This fails if the calling process was killed or interrupted in the meantime.
                 self._answer(descriptor)
         elif events & select.POLLHUP:
             self._poll.unregister(descriptor)
@@ -192,11 +211,12 @@ class AppendMonitor:
         fcntl.ioctl(listener, _RECEIVE, notification)
         identifier, pid, _, number, _, _, *arguments = _NOTIFICATION.unpack(notification)
         root, log = self._listeners[listener]
-        # a bad argument is for the call itself to report
+        # If an argument is invalid, the system call itself reports that once it continues.
         with contextlib.suppress(OSError, OverflowError):
             is_openat = _ABI is not None and number == _ABI.openat
             path = _read_path(pid, *(arguments[:2] if is_openat else (_AT_FDCWD, arguments[0])))
-            # A file that has content was there before the task, or was first opened in another way.
+            # A file with content either existed before the task, or was already written by an
+            # earlier call.
             if is_absent_or_empty(path) and (path := os.path.realpath(path)).startswith(root):
                 with open(log, "ab") as file:
                     file.write(os.fsencode(path) + b"\0")
@@ -212,7 +232,10 @@ def is_absent_or_empty(path: str) -> bool:
 
 
 def _read_path(pid: int, folder: int, address: int) -> str:
-    """Return the path that a process has at this address, relative to one of its descriptors."""
+    """Read the path at `address` in the memory of process `pid`, and make it absolute.
+
+    A relative path is resolved against `folder`, which is a descriptor of that process or AT_FDCWD.
+    """
     with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
         path = os.fsdecode(os.pread(memory.fileno(), PATH_BYTES_MAX, address).partition(b"\0")[0])
     if not os.path.isabs(path):

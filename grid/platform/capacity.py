@@ -1,8 +1,10 @@
-"""The cores and memory that this process may use.
+"""Finds out how many cores and how much memory this process may use.
 
-A container usually sees all cores of its host and is limited by a cgroup quota instead: `docker run
---cpus 2` on a host with 64 cores allows 200 ms of processor time in every 100 ms. One worker for
-each visible core would only compete for that time, and take 32 times the memory.
+The grid uses these numbers to decide how many worker processes a machine can run. A container
+usually sees all cores of its host and is limited by a cgroup quota instead. For example, `docker
+run --cpus 2` on a host with 64 cores allows 200 ms of processor time in every 100 ms. With one
+worker for each visible core, the workers would only compete for that time, and would need 32 times
+as much memory.
 """
 
 from __future__ import annotations
@@ -38,7 +40,9 @@ def physical_bytes() -> int:
 
 
 def allowed_cores(thread: int = 0) -> set[int]:
-    """Return the cores that a thread may run on; 0 is the calling thread. Raises OSError."""
+    """Return the cores on which a thread may run. The id 0 means the calling thread. Errors from
+    the system raise OSError.
+    """
     if get_affinity := optional(os, "sched_getaffinity"):
         return set(get_affinity(thread))
     return set(range(os.cpu_count() or 1))
@@ -67,11 +71,11 @@ def _cpu_quotas() -> Iterator[float]:
 
 
 def _cgroups(controller: str) -> list[str]:
-    """Return the folders of this process's cgroup and its visible ancestors, whose limits all
-    apply.
+    """Return the folders of this process's cgroup and of its visible ancestors. The limits of all
+    of them apply.
 
-    A machine may have both versions of cgroups at once. Version 2 has a single hierarchy, named ""
-    here, and version 1 has a hierarchy for each controller.
+    A machine may use both versions of cgroups at once. Version 2 has a single hierarchy, which is
+    named "" here. Version 1 has one hierarchy for each controller, such as "cpu" or "memory".
     """
     own: dict[str, str] = {}
     for line in os.fsdecode(read_kernel_file("/proc/self/cgroup")).splitlines():
@@ -90,8 +94,13 @@ def _cgroups(controller: str) -> list[str]:
 
 
 def _mounts(controller: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the hierarchy, the root within it and the mount point of each mount that may count."""
-    # the usual places, where runtimes that emulate cgroups put them
+    """Yield each cgroup mount that may hold limits for `controller`.
+
+    A mount is described by the name of its hierarchy, the path within the hierarchy that is
+    mounted, and the mount point.
+    """
+    # The standard locations are always tried, because some container runtimes emulate cgroups
+    # there.
     yield "", "/", "/sys/fs/cgroup"
     yield controller, "/", f"/sys/fs/cgroup/{controller}"
     table = os.fsdecode(read_kernel_file("/proc/self/mountinfo"))

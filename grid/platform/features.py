@@ -15,11 +15,13 @@ from typing import Any, Final
 VARIABLE: Final = "GRID_FORCE_FALLBACKS"
 FORCED: Final = os.environ.get(VARIABLE, "") not in ("", "0")
 HAS_PROC: Final = not FORCED and os.access("/proc/self/status", os.R_OK)
-"""True if Linux's /proc is mounted. Its /sys is then expected too."""
+"""True if Linux's /proc is mounted. In that case we assume that /sys is mounted too."""
 
 
 def variables() -> dict[str, str]:
-    """Return the environment variables that make a child process choose as this one does."""
+    """Return the environment variables that force the fallbacks in a child process if they are
+    forced in this process.
+    """
     return {VARIABLE: "1"} if FORCED else {}
 
 
@@ -36,7 +38,8 @@ def c_function(name: str) -> Any:
 @functools.cache
 def libc() -> Any:
     """Return the C library that this process runs with."""
-    import ctypes  # most commands never need it
+    # The import is delayed because most commands never need ctypes.
+    import ctypes
 
     return ctypes.CDLL(None, use_errno=True)
 
@@ -46,7 +49,8 @@ def read_kernel_file(path: str) -> bytes:
     if not HAS_PROC:
         return b""
     try:
-        with FileIO(path) as file:  # not `open`, which a script may have replaced
+        # We avoid `open`, because the user's script may have replaced it.
+        with FileIO(path) as file:
             return file.readall()
     except OSError:
         return b""

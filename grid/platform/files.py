@@ -1,4 +1,8 @@
-"""Operations on files and descriptors that differ between systems."""
+"""Provides operations on files and descriptors that differ between operating systems.
+
+Most functions use a system-specific facility where one exists, and fall back to portable calls
+otherwise.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +15,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
 
-# Every map calls this, so it is bound before the grid patches it or a script mocks it.
+# Every `grid.map` uses `listdir`. Importing it by name keeps the original function, even if the
+# grid patches `os.listdir` or a script mocks it.
 from os import listdir
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional
 
 COPY_BYTES: Final = 1 << 20
-"""The size of one read where the kernel can't copy for us."""
+"""The size of one read when the kernel can't copy between the files directly."""
 SCANNED_DESCRIPTORS_MAX: Final = 8192
-"""If the system has no folder of open descriptors, all numbers below this one are tried."""
+"""The number of descriptors to try if the system has no folder that lists the open ones."""
 _DESCRIPTORS: Final = "/proc/self/fd" if HAS_PROC else "/dev/fd"
 _CANT_COPY_HERE: Final = frozenset(
     {errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM}
@@ -35,24 +40,26 @@ def sync(fd: int) -> None:
             fcntl.fcntl(fd, full_sync)
             return
         except OSError as error:
-            # a network disk lacks it
+            # Network file systems don't support F_FULLFSYNC, so they get a plain fsync.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
     os.fsync(fd)
 
 
 def uncache(path: os.PathLike[str]) -> None:
-    """Advise the kernel to begin writing a file out, and to free the memory of what is written."""
+    """Advise the kernel to start writing a file to disk, and to drop the pages that are already
+    written from its cache.
+    """
     if advise := optional(os, "posix_fadvise"):
         with suppress(OSError), FileIO(path) as file:
             advise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def copy_some(source: int, target: int, offset: int, length: int) -> int:
-    """Copy up to `length` bytes from an offset in `source` to the current position of `target`.
+    """Copy up to `length` bytes from `offset` in `source` to the current position of `target`.
 
-    Return how many were copied, which is 0 only at the end of `source`. Where the file system can,
-    the two files share their blocks. Raises OSError.
+    Return the number of bytes copied, which is 0 only at the end of `source`. If the file system
+    supports it, the two files share their disk blocks. Raise OSError on failure.
     """
     if copy := optional(os, "copy_file_range"):
         try:
@@ -64,12 +71,12 @@ def copy_some(source: int, target: int, offset: int, length: int) -> int:
 
 
 def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
-    """Add `rights` to the mode of an entry in a folder, if it is of this kind (`stat.S_IFDIR`,
-    say).
+    """Add the permission bits `rights` to the entry `name` in the open folder `folder`.
 
-    On Linux no link is followed, even if a job swaps one in meanwhile. The fallback can't promise
-    that, but it runs only where there is no sandbox, so that jobs have the user's rights anyway.
-    Raises OSError.
+    Nothing happens unless the entry has the file type `kind`, such as `stat.S_IFDIR`. On Linux no
+    symbolic link is followed, even if a job replaces the entry with a link during the call. The
+    fallback can't guarantee that. It runs only on systems without a sandbox, however, where jobs
+    have the user's permissions anyway. Raise OSError on failure.
     """
     mode = os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode
     if stat.S_IFMT(mode) != kind or mode & rights == rights:
@@ -87,11 +94,13 @@ def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
 
 @contextmanager
 def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
-    """Hold a read lock on a range of a file, as if another process held it. Raises OSError.
+    """Hold a read lock on a byte range of a file. Raise OSError if the lock can't be taken.
 
-    POSIX locks never conflict within one process, so the fallback takes none.
+    The lock also conflicts with other locks of this same process. Plain POSIX locks never do that,
+    so the fallback takes no lock at all.
     """
-    if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:  # the layout below is Linux's
+    # HAS_PROC confirms that this is Linux, whose layout of `struct flock` is used below.
+    if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:
         yield
         return
     with FileIO(path) as file:
@@ -113,7 +122,8 @@ def descriptors() -> list[int]:
 
 def path_of(fd: int) -> str:
     """Return the real path of an open file. Raises OSError."""
-    if (get_path := optional(fcntl, "F_GETPATH")) is not None:  # macOS, whose /dev/fd has no links
+    # macOS needs F_GETPATH, because the entries of its /dev/fd are not links.
+    if (get_path := optional(fcntl, "F_GETPATH")) is not None:
         return os.fsdecode(fcntl.fcntl(fd, get_path, bytes(1024)).partition(b"\0")[0])
     return os.readlink(f"{_DESCRIPTORS}/{fd}")
 

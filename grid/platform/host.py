@@ -1,4 +1,6 @@
-"""The identity of this machine, and its clock."""
+"""Identifies this machine, and selects a clock that keeps running while the machine is
+suspended.
+"""
 
 from __future__ import annotations
 
@@ -12,13 +14,16 @@ from typing import Final
 from grid.platform.features import HAS_PROC, c_function, optional, read_kernel_file
 
 BOOT_CLOCK: Final[int] = optional(time, "CLOCK_BOOTTIME") or time.CLOCK_MONOTONIC
-"""The clock that goes on while the machine sleeps. On macOS, CLOCK_MONOTONIC does."""
+"""The id of a monotonic clock that includes time spent in suspend. On macOS, CLOCK_MONOTONIC is
+such a clock.
+"""
 
 
 def machine_id() -> str:
-    """Return 32 characters that name this machine and outlive a reboot.
+    """Return 32 characters that identify this machine and stay the same after a reboot.
 
-    The default home is named after them, so forcing the fallbacks does not hide Linux's id.
+    The grid's default data folder is named after this id. Linux's machine id is therefore used even
+    if `GRID_FORCE_FALLBACKS` is set, so that the folder stays the same.
     """
     for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
         with contextlib.suppress(OSError, UnicodeError), FileIO(name) as file:
@@ -29,12 +34,13 @@ def machine_id() -> str:
     import hashlib
     import uuid
 
-    if get_uuid := c_function("gethostuuid"):  # macOS, where the host name changes with the network
+    # On macOS the host name changes with the network, so we use the hardware UUID.
+    if get_uuid := c_function("gethostuuid"):
         found, no_timeout = ctypes.create_string_buffer(16), (ctypes.c_long * 2)()
         if get_uuid(found, no_timeout) == 0:
             return found.raw.hex()
     card = uuid.getnode()
-    # the multicast bit says that getnode made it up
+    # If `getnode` finds no network card, it returns a random address with the multicast bit set.
     stable_card = "" if card >> 40 & 1 else f"{card:x}"
     return hashlib.blake2b(
         f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16
@@ -42,9 +48,9 @@ def machine_id() -> str:
 
 
 def network_cards() -> list[str]:
-    """Return the sorted addresses of the physical network cards, or [] if /sys doesn't tell.
+    """Return the sorted MAC addresses of the physical network cards, or [] if /sys is unavailable.
 
-    Virtual cards are left out, because those of containers come and go.
+    Virtual cards are left out, because they appear and disappear with containers.
     """
     cards: list[str] = []
     with contextlib.suppress(OSError):

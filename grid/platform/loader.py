@@ -1,8 +1,9 @@
-"""Environment variables that the dynamic loader and the interpreter read when a process starts.
+"""Handles the environment variables that the dynamic loader and Python read when a process starts.
 
-Most variables can be set in a worker after it has been forked. These can't: the loader reads
-`LD_LIBRARY_PATH` and `LD_PRELOAD` once, before Python runs, and Python reads `PYTHONHOME` or
-`PYTHONMALLOC` before any of our code. They have to be there when the fork server is started.
+Worker processes are forked from a long-lived process, the fork server. Most variables can be set in
+a worker after the fork, but some are read too early for that. The loader reads `LD_LIBRARY_PATH`
+and `LD_PRELOAD` once, before Python runs. Python reads `PYTHONHOME` and `PYTHONMALLOC` before it
+runs any of our code. Such variables must already be set when the fork server is started.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ _NEEDED_TO_START: Final = "LD_", "DYLD_", "PYTHONHOME"
 
 
 def started_with() -> dict[str, str]:
-    """Return this process's first environment, without what the interpreter was told to ignore."""
+    """Return the environment with which this process was started.
+
+    The `PYTHON*` variables are left out if the interpreter ignores them (`python -E`).
+    """
     found = {
         os.fsdecode(name): os.fsdecode(value)
         for name, value in initial_environment().items()
@@ -32,9 +36,11 @@ def started_with() -> dict[str, str]:
 
 
 def restarting_environment() -> dict[str, str]:
-    """Return `os.environ`, with the variables that let this interpreter start as they were then.
+    """Return an environment in which this interpreter can be started again.
 
-    A script may have replaced or removed them since, for the programs that it runs.
+    This is `os.environ`, except that the variables that are needed to start Python have their
+    original values. A script may have changed or removed those variables for the programs that it
+    runs.
     """
     now = {
         name: value for name, value in os.environ.items() if not name.startswith(_NEEDED_TO_START)
@@ -45,15 +51,17 @@ def restarting_environment() -> dict[str, str]:
 
 
 def library_path() -> tuple[str, ...]:
-    """Return the folders in which this process's loader looks for libraries first.
+    """Return the folders in which this process's dynamic loader looks for libraries first.
 
-    Relative entries are left out, since they would mean other folders in a job's processes.
+    Relative entries are left out, because a job's processes have a different working folder.
     """
     entries = started_with().get(LIBRARY_PATH, "").split(os.pathsep)
     return tuple(dict.fromkeys(filter(os.path.isabs, entries)))
 
 
 def variables(folders: Iterable[str]) -> dict[str, str]:
-    """Return the variable that has a new process look for libraries in these folders, if any."""
+    """Return the environment variable that makes a new process look for libraries in `folders`. The
+    result is empty if there are no folders.
+    """
     path = os.pathsep.join(dict.fromkeys(folders))
     return {LIBRARY_PATH: path} if path else {}

@@ -1,4 +1,9 @@
-"""Files in memory, and the sharing of them between processes."""
+"""Creates files that exist only in memory, and shares them between processes.
+
+The grid's processes on one machine use such files to exchange data without writing it to disk. On
+Linux they are memfds (see memfd_create(2)), which another process can open through /proc. On other
+systems they are deleted temporary files, which can't be opened by path.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +31,18 @@ def has_memfd() -> bool:
     if not HAS_PROC or create is None:
         return False
     if (fd := create(b"probe", _MFD_CLOEXEC)) < 0:
-        return _last_error().errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)  # these will pass
+        # These errors are temporary shortages, and don't mean that memfds are unsupported.
+        return _last_error().errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
     os.close(fd)
     return True
 
 
 def anonymous_file(name: str, fixed_size: int = 0) -> int:
-    """Return the descriptor of a new file that has no name in any folder. Raises OSError.
+    """Return the descriptor of a new file that has no name in any folder. Raise OSError on failure.
 
-    `name` only helps with debugging. With `fixed_size` the file has that size, and a memfd is
-    sealed so that no process can change it: reading a mapping whose file was shortened kills the
-    reader. The fallback is a temporary file, which can't be sealed.
+    `name` only helps with debugging. A nonzero `fixed_size` sets the size of the file. A memfd is
+    then sealed against resizing, because a process is killed if it reads a mapping whose file was
+    shortened. The fallback is a temporary file, which can't be sealed.
     """
     if has_memfd():
         # The C library has this call even where Python was built without it.
@@ -67,10 +73,14 @@ def shared_path(fd: int) -> str:
 
 
 def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
-    """Open another process's `shared_path` for reading. Raises OSError.
+    """Open a path that another process got from `shared_path`, and return a read-only descriptor.
 
-    The path may come from a hostile job. It is examined before it is opened, because opening a
-    device can have effects. `pid` is our number for the process if it has another in its sandbox.
+    The path may come from a hostile job, and merely opening a device can have side effects. The
+    file is therefore examined first. Raise OSError unless it is a memfd of at most `bytes_max`
+    bytes.
+
+    A sandboxed process sees a different process id for itself than we do. In that case pass `pid`,
+    the id that we see, to replace the id in the path.
     """
     named = re.fullmatch(r"/proc/[0-9]+/fd/([0-9]+)", path)
     if named is not None and has_memfd():
@@ -87,10 +97,11 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
 
 
 def populate(mapping: mmap.mmap, start: int, length: int, *, writable: bool) -> None:
-    """Put a range of a mapped memfd in place at once, which is faster than a fault for each page.
+    """Fault in a range of a mapped memfd with one call, which is faster than one page fault per
+    page.
 
-    Raises OSError before Linux 5.14, and if memory is short, where touching the page would kill the
-    process.
+    Raise OSError on Linux before 5.14. Also raise OSError if memory is short, whereas touching the
+    pages would kill the process.
     """
     mapping.madvise(_MADV_POPULATE_WRITE if writable else _MADV_POPULATE_READ, start, length)
 

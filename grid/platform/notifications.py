@@ -1,6 +1,7 @@
-"""Notifications of changes in folders, from Linux's inotify.
+"""Reports changes in folders through Linux's inotify.
 
-Where there is no inotify, no folder can be watched, and callers compare the folders' contents.
+The grid uses this to find changed files without scanning whole folders. On a system without
+inotify, `Notifications.watch` always fails, and callers compare the folders' contents instead.
 """
 
 from __future__ import annotations
@@ -27,15 +28,16 @@ class Notifications:
         start = c_function("inotify_init1")
         self._fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
         self.active = self._fd >= 0
-        """False if the system has no queue to give, and after `close`."""
-        # The C library's poll is called with the GIL held, since it waits for nothing here.
-        # `select.poll` would release the GIL, and another thread could then keep it for a while.
+        """True if the queue is usable. It is False if inotify is unavailable, and after `close`."""
+        # Our poll never blocks, so we call the C function through PyDLL, which keeps the GIL.
+        # `select.poll` would release the GIL, and another thread could then hold it for a while.
         self._poll = ctypes.PyDLL(None).poll
         self._polled = ctypes.create_string_buffer(struct.pack("ihh", self._fd, select.POLLIN, 0))
 
     def watch(self, folder: str, kinds: int) -> int | None:
-        """Watch a folder for these kinds of event. Return the watch's number, or None on
-        failure.
+        """Watch a folder for the events in the bit mask `kinds`.
+
+        Return the number that identifies the watch, or None on failure.
         """
         number = (
             c_function("inotify_add_watch")(self._fd, os.fsencode(folder), kinds)
@@ -45,11 +47,13 @@ class Notifications:
         return number if number >= 0 else None
 
     def quiet(self) -> bool:
-        """Return whether it is certain that no event waits. This takes half a microsecond."""
+        """Return True if it is certain that no event is pending. This takes half a microsecond."""
         return self.active and not self._poll(self._polled, 1, 0)
 
     def take(self) -> Iterator[tuple[int, int, str]]:
-        """Yield the watch's number, the kinds and the entry's name for each event that waits."""
+        """Consume the pending events. For each, yield the watch's number, the event's bit mask and
+        the name of the affected entry.
+        """
         while self.active:
             try:
                 data = os.read(self._fd, _READ_BYTES)

@@ -1,4 +1,8 @@
-"""Facts about this process, and control over its children."""
+"""Inspects the current process and controls its child processes.
+
+Most functions use /proc or `prctl` on Linux. Each docstring says what happens on a system that
+lacks them.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,18 @@ _IONBF = 2
 
 
 def die_with_parent() -> None:
-    """Have this process killed when its parent ends. POSIX can't, so a grandparent must do it."""
+    """Ask the kernel to kill this process when its parent ends.
+
+    On systems other than Linux this does nothing, so another process must do the killing.
+    """
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 def adopt_orphans() -> None:
-    """Become the parent of descendants whose own parent ends. POSIX leaves them to process 1."""
+    """Make this process the new parent of any descendant whose own parent ends.
+
+    On systems other than Linux this does nothing, and process 1 adopts such descendants.
+    """
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
@@ -34,21 +44,22 @@ def _prctl(option: int, value: int) -> None:
 
 
 def children(pid: int) -> list[int]:
-    """Return the children of a process's first thread, oldest first, or [] if /proc doesn't
-    tell.
+    """Return the children of a process's main thread, oldest first. Return [] if /proc doesn't list
+    them.
     """
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
 
 
 def inner_pid(pid: int) -> int:
-    """Return the number that a process has in its own PID namespace, or 0 if that is not known."""
+    """Return the id that a process has in its own PID namespace, or 0 if that id is unknown."""
     found = re.search(rb"(?m)^NSpid:.*\b(\d+)$", read_kernel_file(f"/proc/{pid}/status"))
     return int(found[1]) if found else 0
 
 
 def may_have_children() -> bool:
-    """Return False if this process certainly has no children. No child's exit status is
-    consumed.
+    """Return False if this process certainly has no children, and True otherwise.
+
+    The check does not consume any child's exit status.
     """
     try:
         if wait := optional(os, "waitid"):
@@ -59,10 +70,10 @@ def may_have_children() -> bool:
 
 
 def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
-    """Collect one child that has ended. Return its pid and exit code, or None if there is none.
+    """Reap one child that has ended. Return its pid and exit code, or None if no child has ended.
 
-    `clean_up` is called with the pid. Where possible that happens before the child is collected,
-    while no other process or process group can get its number.
+    `clean_up` is called with the pid. Where `os.waitid` exists, the call happens before the child
+    is reaped, so the pid can't yet have been reused for another process or process group.
     """
     try:
         if wait := optional(os, "waitid"):
@@ -83,18 +94,21 @@ def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
 def limit_allocations(
     size: int, set_limit: Callable[[int, tuple[int, int]], None] = resource.setrlimit
 ) -> None:
-    """Have the kernel refuse this process more than `size` bytes of data; 0 lifts the limit.
+    """Ask the kernel to limit this process's data memory to `size` bytes. A size of 0 removes the
+    limit.
 
-    Not every kernel enforces this for mapped memory, so the peer also watches what a worker uses.
-    The default argument keeps the real `setrlimit`, which a job's processes later wrap.
+    Not every kernel enforces the limit for mapped memory, so the grid's daemon also monitors the
+    memory of its workers. The default value of `set_limit` keeps the original `setrlimit`, because
+    the grid patches that function in a job's processes.
     """
     with suppress(OSError, ValueError):
         set_limit(resource.RLIMIT_DATA, (size or resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
 
 def initial_environment() -> dict[bytes, bytes]:
-    """Return the variables that this process was started with, or else had when it imported
-    grid.
+    """Return the environment with which this process was started.
+
+    Without /proc, return the environment at the time when grid was imported.
     """
     entries = [
         entry.partition(b"=")
@@ -105,9 +119,11 @@ def initial_environment() -> dict[bytes, bytes]:
 
 
 def umask(set_umask: Callable[[int], int] = os.umask) -> int:
-    """Return the umask. POSIX tells it only by setting it, which other threads could notice.
+    """Return this process's umask.
 
-    The default argument keeps the real `os.umask`, which a job's processes later wrap.
+    POSIX can read the umask only by changing it briefly, which could affect other threads, so /proc
+    is tried first. The default value of `set_umask` keeps the original `os.umask`, because the grid
+    patches that function in a job's processes.
     """
     if found := re.search(rb"\nUmask:\s*([0-7]+)", read_kernel_file("/proc/self/status")):
         return int(found[1], 8)
@@ -117,16 +133,19 @@ def umask(set_umask: Callable[[int], int] = os.umask) -> int:
 
 
 def loaded_libraries() -> list[str]:
-    """Return the paths of the files that this process has mapped, or [] if /proc doesn't tell."""
+    """Return the paths of the files that this process has mapped, or [] if /proc is unavailable."""
     lines = read_kernel_file("/proc/self/maps").splitlines()
     return list({os.fsdecode(line.split(maxsplit=5)[5]): None for line in lines if b"/" in line})
 
 
 def unbuffer_c_stdout() -> None:
-    """Make what C code prints reach descriptor 1 at once."""
+    """Turn off the buffering of the C library's stdout, so that output from C code appears at
+    once.
+    """
     import ctypes
 
-    for name in ("stdout", "__stdoutp"):  # the second is its name on macOS and the BSDs
+    # macOS and the BSDs call the variable `__stdoutp`.
+    for name in ("stdout", "__stdoutp"):
         with suppress(ValueError):
             libc().setvbuf(ctypes.c_void_p.in_dll(libc(), name), None, _IONBF, ctypes.c_size_t(0))
             return

@@ -1,9 +1,11 @@
-"""Measures the memory of the machine and of processes, for the peer and the command line.
+"""Measures the memory of the machine and of individual processes.
 
-The peer looks at every worker several times a second. It reads /proc directly where it can, because
-psutil finds the children of a process by reading the state of every process on the machine, and
-does not tell shared memory from mapped files. Elsewhere psutil answers. A process that has ended
-uses nothing.
+The grid's daemon checks the memory of every worker process several times a second. This module
+reads /proc directly where it can, because psutil has two drawbacks. It finds the children of a
+process by reading the state of every process on the machine, and it does not distinguish shared
+memory from mapped files. On systems without /proc, psutil is used anyway.
+
+A process that has ended counts as using no memory.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ import psutil
 from grid.platform.features import HAS_PROC, read_kernel_file
 
 PROCESSES_MAX: Final = 256
-"""The most processes of one tree that are counted, so that a fork bomb can't hold the peer up."""
+"""The maximum number of processes that are counted in one tree, so that a fork bomb can't stall the
+daemon.
+"""
 _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
 
 
@@ -49,7 +53,9 @@ def tree(pid: int) -> Iterator[int]:
 
 
 def own_bytes(pid: int) -> int:
-    """Return the resident memory of one process, without mapped files where the system can tell."""
+    """Return the resident memory of one process. Mapped files are excluded if the system reports
+    them separately.
+    """
     if HAS_PROC:
         lines = read_kernel_file(f"/proc/{pid}/status").splitlines()
         return (
@@ -72,10 +78,12 @@ def tree_bytes(pid: int) -> int:
 
 
 def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
-    """Return the private memory of these processes and the shared memory that they map.
+    """Return the total private memory of these processes, and the total shared memory that they
+    map.
 
-    A page that several of them share, as after a fork, counts once. The fallback leaves such pages
-    out, so it never blames a task for more than it uses. This takes some 10 ms for each GB.
+    A page that several of the processes share, for example after a fork, counts once. The fallback
+    without /proc leaves such pages out, so it never overestimates. The measurement takes about 10
+    ms per GB.
     """
     if not HAS_PROC:
         return sum(map(_unique_bytes, pids)), 0
@@ -86,7 +94,9 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
         )
         sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
     own = mapped = 0
-    for pid, _ in living(sizes):  # the share of one that has ended meanwhile went to the others
+    # If a process ended during the measurement, its share of the pages moved to the other
+    # processes. We skip it so that those pages don't count twice.
+    for pid, _ in living(sizes):
         kib = sizes[pid]
         own += (
             kib.get(b"Pss_Anon", kib.get(b"RssAnon", 0))
@@ -98,7 +108,11 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
 
 
 def living(pids: Iterable[int]) -> Iterator[tuple[int, int]]:
-    """Yield each process that /proc shows as alive, with its oldest thread that has not ended."""
+    """Yield the pid of each process that is still alive, with the id of its oldest live thread.
+
+    The main thread can exit before the others, and /proc then reports the memory only under the
+    remaining threads.
+    """
     for pid in pids:
         if thread := pid if _has_memory(pid) else next(filter(_has_memory, _threads(pid)), 0):
             yield pid, thread

@@ -1,4 +1,8 @@
-"""Unix sockets: long addresses, and the user at the other end."""
+"""Provides two helpers for Unix sockets, which connect the grid's processes on one machine.
+
+One works around the length limit of socket addresses. The other identifies the user at the other
+end of a connection.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,9 @@ from typing import Final, Protocol
 from grid.platform.features import HAS_PROC, optional
 
 ADDRESS_BYTES_MAX: Final = 100
-"""An address holds 108 bytes on Linux and 104 on macOS, including the final zero."""
+"""The longest path that is used directly as an address. The system's limit is 108 bytes on Linux
+and 104 on macOS, including the final zero.
+"""
 _CREDENTIALS: Final = struct.Struct("iII")
 
 
@@ -24,9 +30,11 @@ class Connected(Protocol):
 
 @contextlib.contextmanager
 def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
-    """Yield an address for binding or connecting to a socket in a folder, however deep that lies.
+    """Yield an address for the socket `name` in `folder` that is short enough, however long the
+    folder's path is.
 
-    The address is valid only within the block. Raises OSError.
+    The address can be used to bind or connect, and is valid only inside the `with` block. Raise
+    OSError on failure.
     """
     path = os.path.join(folder, name)
     if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:
@@ -40,7 +48,7 @@ def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
     else:
         import tempfile
 
-        # TMPDIR may be deep too
+        # We use /tmp because the path in TMPDIR may be too long as well.
         with tempfile.TemporaryDirectory(prefix="grid-", dir="/tmp") as short:
             os.symlink(os.path.abspath(folder), f"{short}/link")
             yield f"{short}/link/{name}"

@@ -1,14 +1,17 @@
-"""What a function or class of the script refers to, and whether any of that has changed since it
-was sent.
+"""Detects that the objects which a function or class uses have changed since it was sent to
+workers.
 
-A function travels once per stage, with the globals, closure, defaults and classes that it uses.
-Later calls must not run with old ones. Rules:
+`grid.submit` sends a function once for a whole series of calls, together with the globals, closure
+variables, defaults and classes that it uses. These are the function's captures. If the script
+changes one of them, later calls must not run with the old value. Each `submit` therefore checks the
+captures, and sends the function again if they have changed.
 
-- rebound names are noticed by identity, in the function and in all functions and classes it refers
-  to;
-- data that can change in place is pickled again and compared. For large data this takes time at
-  every submit, and a warning says what to do instead;
-- it costs a microsecond if only functions, modules and constants are referred to.
+- A rebound name is detected by comparing object identities. This covers the function itself and all
+  functions and classes that are sent with it.
+- Mutable data is pickled again and compared with its earlier pickle. For large data this slows down
+  every `submit`, so a warning suggests alternatives.
+
+The check takes about a microsecond if the function uses only functions, modules and constants.
 """
 
 from __future__ import annotations
@@ -32,9 +35,11 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
 
 COMPARED_BYTES_WARN = 100 << 20
-"""Of captured data, pickled again only to see whether it changed: worth a word."""
+"""The total number of bytes that may be compared for one function before the user is warned."""
 CHUNK_BYTES = 256 << 10
-"""Compared at once: a copy that stays in the processor's cache costs next to nothing."""
+"""The number of bytes of a buffer that are copied and compared at a time. A copy of this size stays
+in the processor's cache, so it costs almost nothing.
+"""
 _CONSTANT: tuple[type, ...] = (
     *SCALARS,
     types.ModuleType,
@@ -55,24 +60,32 @@ _NOTHING = repeat(_MISSING)
 
 
 class _Pickler(pickle.Pickler):
-    """For comparisons within this process: functions and classes are pickled as their addresses."""
+    """A pickler for comparisons within this process. It writes functions and classes as their
+    addresses.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
-        """Part of pickle's protocol."""
         return (id, (id(obj),)) if isinstance(obj, (type, types.FunctionType)) else NotImplemented
 
 
 class Captures:
-    """What a callable or class refers to now. The callable itself is not kept alive."""
+    """A snapshot of everything that a callable or class refers to.
+
+    The snapshot does not keep the callable itself alive, so `changed` takes it as an argument.
+    """
 
     def __init__(self, thing: Any) -> None:
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
         self._bound: dict[int, tuple[Any, dict[str, Any]]] = {}
-        """Globals, attributes of functions and classes: where, and what was there by name."""
+        """The watched namespaces by `id`, each with the values that its names had. A namespace is a
+        function's globals, or the attributes of a function or class.
+        """
         self._cells: list[tuple[types.CellType, Any]] = []
         self._attributes: list[tuple[Any, int]] = []
-        """Of functions and classes, and how many: more may be added."""
+        """The attribute dictionary of each function and class, with its length. The length reveals
+        attributes that are added later.
+        """
         data: dict[int, tuple[str, Any]] = {}
         for part in pickler.by_value:
             for name, value in self._watch(part):
@@ -89,17 +102,23 @@ class Captures:
         ]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
         self.closed = purity.is_closed(thing, pickler.by_value)
-        """Whether calls with plain arguments see nothing of the script but what was captured."""
+        """True if a call with scalar arguments can reach nothing but the captures (see
+        `purity.py`).
+        """
         self._data = list(data.values())
-        """What can change in place, and the way to it."""
-        self._look_inside = not isinstance(thing, _DEFINITIONS)
+        """The captured values that can change in place, each with a description for the warning."""
+        self._is_callable_object = not isinstance(thing, _DEFINITIONS)
         self._before = [bytes(part) for part in self._dump(thing)]
         self._compared = 0
 
     def _watch(self, part: Any) -> Iterator[tuple[str, Any]]:
-        """Note what a function or class refers to, and return it by name."""
+        """Record what a function or class refers to. Yield a description and the value of each
+        reference.
+        """
         if isinstance(part, type):
-            copyreg._slotnames(part)  # type: ignore[attr-defined]  # pickle would note them in the class later
+            # Pickle caches `__slotnames__` in a class on first use. We trigger that here, so that
+            # it does not look like a change later.
+            copyreg._slotnames(part)  # type: ignore[attr-defined]
         else:
             for name in cloudpickle._extract_code_globals(part.__code__):
                 value = part.__globals__.get(name, _MISSING)
@@ -109,11 +128,13 @@ class Captures:
                     for attribute, large in MODULES.large_in(value).items():
                         if attribute in part.__code__.co_names:
                             yield f"{name}.{attribute}", large
-            pythons_own = part.__globals__.get("__name__") in sys.stdlib_module_names
+            is_stdlib = part.__globals__.get("__name__") in sys.stdlib_module_names
             for name, cell in zip(part.__code__.co_freevars, part.__closure__ or (), strict=True):
                 value = cloudpickle._get_cell_contents(cell)
                 self._cells.append((cell, value))
-                if not pythons_own:  # as dataclasses' notes of what is being printed
+                # The standard library keeps bookkeeping in closures, such as the set of dataclass
+                # instances that are being printed. That is not user data.
+                if not is_stdlib:
                     yield f"variable {name!r}", value
             yield "defaults", part.__defaults__
             yield "defaults", part.__kwdefaults__
@@ -121,15 +142,19 @@ class Captures:
         self._attributes.append((attributes, len(attributes)))
         self._note(attributes).update(attributes)
         for name, value in attributes.items():
-            # Python's own notes are not changed in place
+            # Python's own bookkeeping attributes are not changed in place.
             if name[:2] != "__" and name != "_abc_impl":
                 yield f"attribute {name!r}", value
 
     def _note(self, namespace: Any) -> dict[str, Any]:
+        """Return the dictionary of recorded values for a namespace, and create it if necessary."""
         return self._bound.setdefault(id(namespace), (namespace, {}))[1]
 
     def changed(self, thing: Any) -> bool:
-        """Whether the same callable or class would be pickled differently now."""
+        """Return True if `thing` would be pickled differently than when the snapshot was taken.
+
+        `thing` must be the callable or class that was passed to the constructor.
+        """
         for namespace, values in self._namespaces:
             if not all(map(is_, map(namespace.get, values, _NOTHING), values.values())):
                 return True
@@ -144,46 +169,55 @@ class Captures:
         for cell, value in self._cells:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
-        return (self._look_inside or self._data != []) and self._data_changed(thing)
+        return (self._is_callable_object or self._data != []) and self._data_changed(thing)
 
     def _data_changed(self, thing: Any) -> bool:
         try:
             now = self._dump(thing)
-        except Exception:  # it could be pickled before; sending it anew names the part that can't
+        except Exception:
+            # The data could be pickled before, so it has changed. Sending the function again will
+            # produce an error that names the offending part.
             return True
         if len(now) != len(self._before) or not all(map(_same_bytes, now, self._before)):
             return True
         self._compared += sum(map(len, self._before))
         if self._compared > COMPARED_BYTES_WARN:
-            self._compared = -sys.maxsize  # once is enough
+            # This value keeps the warning from being repeated.
+            self._compared = -sys.maxsize
             self._warn()
         return False
 
     def _warn(self) -> None:
         sizes = [
-            (sum(memoryview(part).nbytes for part in dump_data(value)), way)
-            for way, value in self._data
+            (sum(memoryview(part).nbytes for part in dump_data(value)), description)
+            for description, value in self._data
         ]
-        size, way = max(sizes, default=(0, "the callable"))
+        size, description = max(sizes, default=(0, "the callable"))
         warn(
-            f"{way} has {size / 1e6:.0f} MB, which are compared at each submit, for they may have changed: "
-            "pass it through grid.put(...) and give the function the Ref as an argument, or use grid.map, which takes it once",
+            f"{description} has {size / 1e6:.0f} MB, which are compared at each submit, "
+            "for they may have changed: "
+            "pass it through grid.put(...) and give the function the Ref as an argument, "
+            "or use grid.map, which takes it once",
         )
 
     def _dump(self, thing: Any) -> list[Any]:
         data = [value for _, value in self._data]
-        if self._look_inside:
+        if self._is_callable_object:
             data.append(thing)
         return dump_data(data) if data else []
 
 
 def dump_data(value: Any) -> list[Any]:
-    """Pickle data for a look at it: the pickle, and buffers that are still its own memory."""
+    """Pickle a value for comparison. Return a list of the pickle and its out-of-band buffers.
+
+    The buffers share memory with the value, so the caller must copy them to keep a snapshot.
+    """
     buffers: list[pickle.PickleBuffer] = []
     out = io.BytesIO()
     try:
         _Pickler(out, 5, buffer_callback=buffers.append).dump(value)
-    except Exception:  # what only cloudpickle can do
+    except Exception:
+        # Some values can be pickled only by cloudpickle.
         return [cloud_dumps(value)]
     return [out.getvalue(), *(buffer.raw() for buffer in buffers)]
 
@@ -198,7 +232,7 @@ def _same_bytes(now: bytes | memoryview, before: bytes) -> bool:
 
 
 def _parts(function: types.FunctionType) -> tuple[Any, Any, Any]:
-    """What can be replaced in a function."""
+    """Return the attributes of a function that can be reassigned and that affect its calls."""
     return function.__code__, function.__defaults__, function.__kwdefaults__
 
 

@@ -1,7 +1,24 @@
-"""What a running script may still read after a call that it makes now, according to its source.
+"""Finds the variables that the running script may still read after its current call returns.
 
-Only names count: variables that share a name are not told apart, and in doubt a name is read. A
-function's own variable is called `name@`. How a name is read says what of its value is looked at.
+A task runs in another process, so its changes to the script's data are lost. `lost_updates.py`
+reports that as an error only if the script reads the data afterwards. This module answers that
+question in the script's process, while the script is inside a call such as `grid.map`.
+
+It walks the stack to find the current position in each of the user's active functions, and parses
+their source. A read counts if it comes after that position, or if it is inside a loop that contains
+the position. If such a read names another function, all reads in that function count too. In this
+example, `seen` is read later but `cache` is not:
+
+    print(len(cache))
+    results = list(grid.map(work, items))
+    print(seen)
+
+The analysis compares only names, and when in doubt it assumes that a name is read. It does not
+distinguish variables that share a name, except that it lists a function's local variable as
+`name@`.
+
+It also records how each name is read, because that limits which changes the script could notice.
+For example, `len(rows)` does not reveal a change inside one row.
 """
 
 from __future__ import annotations
@@ -20,7 +37,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
-"""inspect.CO_OPTIMIZED: of a function's code."""
+"""The value of `inspect.CO_OPTIMIZED`, the flag that marks the code of a function."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _LOOPS: Final = (
     ast.For,
@@ -33,46 +50,58 @@ _LOOPS: Final = (
 )
 
 VALUE: Final = "value"
+"""An ordinary read of a variable. This and the following constants are the ways in which a name can
+be read.
+"""
 ATTRIBUTE: Final = "attribute"
+"""The name is read as an attribute, as in `x.name`."""
 CALLED: Final = "called"
-"""As a method."""
+"""The name is called as a method, as in `x.name()`."""
 LENGTH: Final = "length"
+"""The code reads only the variable's length."""
 ITEMS: Final = "items"
-"""Gone over or searched: of a dictionary that looks only at the keys."""
+"""The variable is iterated over or searched with `in`. For a dictionary, this reads only the
+keys.
+"""
 WHOLE: Final = "whole"
-"""With all its attributes."""
+"""The variable is read with all of its attributes, as in `vars(x)`."""
 TEXT: Final = "text"
-_BY: Final = {
+"""The variable is converted to text, as in `print(x)`."""
+_READS_BY_FUNCTION: Final = {
     "len": LENGTH,
     **dict.fromkeys(("enumerate", "list", "set", "sorted", "tuple", "zip"), ITEMS),
     **dict.fromkeys(("asdict", "astuple", "dump", "dumps", "vars"), WHOLE),
     **dict.fromkeys(("format", "pprint", "print", "repr", "str"), TEXT),
 }
-"""How functions read a variable that they are given."""
+"""The way in which each well-known function reads its arguments, by the function's name."""
 
 Position: TypeAlias = tuple[int, int]
-"""Line and column in a source."""
+"""A line and a column in a source file."""
 
 
 class Later(NamedTuple):
-    """What is read after a call."""
+    """The reads that may happen after the current call."""
 
     names: dict[str, set[str]]
-    """Of variables and attributes: how they are read."""
+    """The ways in which each variable or attribute may be read, by name."""
     values: list[tuple[Any, set[str]]]
-    """Of variables and attributes that keep them until then, and how these are read."""
+    """The current values of those variables and attributes, each with the ways in which it may be
+    read. A variable is left out if the current statement is about to assign to it.
+    """
 
 
 def read_later(tasks: set[tuple[str, int, str]]) -> Later:
-    """What is read after this call, by the functions that run now and those they may call, but for
-    `tasks`.
+    """Return what the user's active functions, and the functions that they may call, can read after
+    the current call.
 
-    `tasks`: file, first line and name of functions.
+    `tasks` identifies the functions that run in workers, each by its file, first line and name.
+    Their reads are ignored.
     """
     places: dict[str, dict[tuple[int, str], Position]] = {}
     namespaces: dict[int, dict[str, Any]] = {}
     tops = [sys._getframe(1)]
-    if threading.current_thread() is not threading.main_thread():  # where that is now
+    # The main thread also continues from its current position, so its stack counts too.
+    if threading.current_thread() is not threading.main_thread():
         tops += [
             frame
             for thread, frame in sys._current_frames().items()
@@ -97,24 +126,25 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
     read: defaultdict[str, set[str]] = defaultdict(set)
     bound: set[str] = set()
     bodies: dict[str, list[_Scope]] = {}
-    for file, *_ in tasks:  # of a module whose other functions may be called
+    # The script may also call other functions from the files that define the tasks.
+    for file, *_ in tasks:
         places.setdefault(file, {})
-    left: list[tuple[str, str]] = []
+    pending: list[tuple[str, str]] = []
     for file, active in places.items():
         for scope in _scopes(file, "".join(linecache.getlines(file))):
             if (file, scope.line, scope.name) in tasks:
                 continue
             if (scope.line, scope.name) in active:
-                left += scope.read_after(active[scope.line, scope.name])
+                pending += scope.read_after(active[scope.line, scope.name])
                 bound.update(scope.bound_by(active[scope.line, scope.name]))
             else:
                 bodies.setdefault(scope.name, []).append(scope)
-    while left:
-        name, way = left.pop()
+    while pending:
+        name, way = pending.pop()
         read[name].add(way)
         for called in (name, "__repr__", "__str__") if way == TEXT else (name,):
             for scope in bodies.pop(called, ()):
-                left += [(name, way) for name, way, _ in scope.reads]
+                pending += [(name, way) for name, way, _ in scope.reads]
     return Later(read, list(_values(read, bound, list(namespaces.values()))))
 
 
@@ -133,18 +163,23 @@ def _values(
 
 
 def _locals_of(frame: types.FrameType) -> dict[str, Any]:
-    """Return a function's variables. Before Python 3.13, `f_locals` would keep their values
-    alive.
+    """Return a copy of a frame's local variables.
+
+    Before Python 3.13, reading `f_locals` leaves a dictionary in the frame that would keep the
+    values alive. We clear that dictionary if it is safe to do so.
     """
     found = frame.f_locals
     copy = dict(found)
-    if type(found) is dict and sys.getrefcount(found) <= 3:  # nobody has it from `locals()`
+    # A higher reference count means that the script holds the dictionary, through `locals()`.
+    if type(found) is dict and sys.getrefcount(found) <= 3:
         found.clear()
     return copy
 
 
 class _Scope:
-    """A module's or function's own code, without that of the functions in it."""
+    """The reads, assignments and loops of one module or function, excluding its nested
+    functions.
+    """
 
     def __init__(self, node: ast.AST) -> None:
         self.name = (
@@ -157,29 +192,35 @@ class _Scope:
             ]
         )
         self.reads: list[tuple[str, str, Position]] = []
-        """Names, how they are read, and where."""
+        """The name, the way of reading and the position of each read."""
         self._ways: dict[ast.AST, str] = {}
-        """How variables are read, if not simply as values."""
+        """The way in which an expression is read, for expressions that are not ordinary VALUE
+        reads.
+        """
         self.loops: list[tuple[tuple[Position, Position], tuple[Position, Position]]] = []
-        """Where each begins and ends, and so what it goes over, which is evaluated once."""
+        """The start and end of each loop, and the start and end of its iterable. The iterable is
+        evaluated only once, so its reads do not repeat.
+        """
         self.bound: list[tuple[str, Position, Position]] = []
-        """Variables, and the statements that give them a value."""
+        """Each assigned variable, with the start and end of the assignment statement."""
         self.assigned: set[str] = set()
         self.outer: set[str] = set()
-        """Variables that are declared as `global` or `nonlocal`."""
+        """The variables that are declared `global` or `nonlocal`."""
         self.inner: list[ast.AST] = []
-        left = list(ast.iter_child_nodes(node))
-        while left:
-            part = left.pop()
+        pending = list(ast.iter_child_nodes(node))
+        while pending:
+            part = pending.pop()
             if isinstance(part, _SCOPES):
                 self.inner.append(part)
-                left += getattr(part, "decorator_list", ())
+                pending += getattr(part, "decorator_list", ())
                 continue
-            left += self._note(part)
-        self._name_own(node)
+            pending += self._note(part)
+        self._mark_locals(node)
 
-    def _name_own(self, node: ast.AST) -> None:
-        """Tell a function's own variables from those around it."""
+    def _mark_locals(self, node: ast.AST) -> None:
+        """Rename the reads of a function's local variables to `name@`, to separate them from outer
+        variables.
+        """
         if not isinstance(node, _SCOPES):
             return
         own = {
@@ -192,10 +233,12 @@ class _Scope:
         ]
 
     def _note(self, part: ast.AST) -> Iterable[ast.AST]:
-        """Take in one node, and return those to go on with."""
+        """Record one syntax node, and return the child nodes to visit next."""
         match part:
-            case ast.Call(func=ast.Name(name) | ast.Attribute(_, name), args=args) if name in _BY:
-                self._ways.update(dict.fromkeys(args, _BY[name]))
+            case ast.Call(func=ast.Name(name) | ast.Attribute(_, name), args=args) if (
+                name in _READS_BY_FUNCTION
+            ):
+                self._ways.update(dict.fromkeys(args, _READS_BY_FUNCTION[name]))
             case ast.FormattedValue(value):
                 self._ways[value] = TEXT
             case (
@@ -239,7 +282,7 @@ class _Scope:
         return ast.iter_child_nodes(part)
 
     def read_after(self, place: Position) -> Iterator[tuple[str, str]]:
-        """What is read once the call that ends at this place has returned."""
+        """Yield the name and the way of each read that may follow the call that ends at `place`."""
         loops = [(whole, once) for whole, once in self.loops if whole[0] < place <= whole[1]]
         for name, way, at in self.reads:
             if at > place or any(
@@ -248,7 +291,7 @@ class _Scope:
                 yield name, way
 
     def bound_by(self, place: Position) -> Iterator[str]:
-        """The variables that get a value of the call that ends at this place."""
+        """Return the variables that are assigned by the statement whose call ends at `place`."""
         return (name for name, start, end in self.bound if start < place <= end)
 
 
@@ -262,9 +305,11 @@ def _end(node: Any) -> Position:
 
 @functools.lru_cache(256)
 def _scopes(file: str, source: str) -> tuple[_Scope, ...]:
+    """Return all scopes in a source file, or an empty tuple if the source can't be parsed."""
     try:
         found = [_Scope(ast.parse(source))]
-    except (SyntaxError, ValueError, RecursionError):  # a notebook's own commands
+    except (SyntaxError, ValueError, RecursionError):
+        # A notebook cell may contain commands that are not Python.
         return ()
     for scope in found:
         found += map(_Scope, scope.inner)

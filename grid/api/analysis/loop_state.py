@@ -1,8 +1,23 @@
-"""Finds what a loop with checkpoints carries from one round to the next outside of its state.
+"""Finds variables that a loop changes but does not save in its checkpoints.
 
-The source says which variables the loop reads before it assigns them, and which of those come from
-`grid.resume`; their values say whether the others have changed. This catches the usual slips, not
-all: it looks into no function that the loop calls, and into no object of the script's own classes.
+A long-running script saves its state with `grid.checkpoint`. After a failure the script is
+restarted, and `grid.resume` returns the saved state. Any other variable that carries a value from
+one iteration to the next would silently be reset. In this example, `total` is such a variable:
+
+    total = 0
+    step = grid.resume(0)
+    while step < 100:
+        total += work(step)
+        step += 1
+        grid.checkpoint(step)
+
+This module runs in the script's process. It parses the loop's source to find the variables that are
+read before they are assigned, and drops those that come from `grid.resume`. At each checkpoint it
+compares the remaining variables with their first values. Loops over a stream, which save their
+state automatically, get the same check.
+
+The check catches common mistakes, but not all. It does not look into functions that the loop calls,
+or into instances of the script's own classes.
 """
 
 from __future__ import annotations
@@ -21,17 +36,23 @@ from types import FrameType
 from typing import Any, Final
 
 ITEMS_MAX: Final = 100
-"""Compared of each container, on two levels: a few milliseconds at most."""
+"""The number of items that are compared in each container, down to two levels of nesting. This
+limits a comparison to a few milliseconds.
+"""
 
 
 class LoopState:
-    """The variables of the frame that is calling `grid.resume`, or iterating over a stream with
-    this `state`.
+    """Watches the variables of one loop that saves checkpoints.
+
+    `frame` is the frame that is calling `grid.resume`. For a loop over a stream, it is the frame
+    that iterates, and `state` is the object that the stream saves.
     """
 
     def __init__(self, frame: FrameType, state: object = None) -> None:
         self.restarts = 0
-        """The line of a `for` that would begin with its first item again, or 0."""
+        """The line number of the loop if it is a `for` loop that would start again at its first
+        item after a restart, and 0 otherwise.
+        """
         self._code = frame.f_code
         self._watched: list[str] = []
         self._first: dict[str, object] = {}
@@ -44,6 +65,9 @@ class LoopState:
             if state is None
             else {name for name, value in values.items() if value is state}
         )
+        # These statements have not run yet. A statement that mentions restored state makes all of
+        # its variables count as restored. For the other statements, we know the value that a
+        # variable will have only if it is assigned a literal.
         for statement in before:
             uses = list(_uses(statement))
             if statement is before[0] or _mentions(statement, restored):
@@ -55,7 +79,8 @@ class LoopState:
                 case ast.Assign([ast.Name(name)], value):
                     with contextlib.suppress(ValueError, TypeError):
                         values[name] = ast.literal_eval(value)
-        # What only says when a checkpoint is due, such as the time of the last one, may begin anew.
+        # A variable that only decides when to save, such as the time of the last checkpoint, may
+        # safely be reset by a restart.
         timers = {
             name
             for node in ast.walk(loop)
@@ -71,12 +96,14 @@ class LoopState:
             state is None
             and isinstance(loop, ast.For)
             and _is_fixed(loop.iter, values)
-            and not _steered(loop, restored)
+            and not _depends_on_state(loop, restored)
         ):
             self.restarts = loop.lineno
 
     def forgotten(self) -> str:
-        """Return the name of a variable that has changed and would not be restored, or ""."""
+        """Return the name of a variable that has changed but would not be restored, or "" if there
+        is none.
+        """
         frames = (
             frame
             for frame, _ in traceback.walk_stack(sys._getframe())
@@ -94,8 +121,11 @@ class LoopState:
 
 
 def _statements(frame: FrameType, stream: bool) -> list[ast.stmt]:
-    """Return the statements from the one that the frame is at to the loop; none if that can't be
-    told.
+    """Return the statements from the frame's current statement up to the first one that saves a
+    checkpoint.
+
+    For a stream, return only the current statement. Return an empty list if the statements can't be
+    found.
     """
     for node in ast.walk(_parse("".join(linecache.getlines(frame.f_code.co_filename)))):
         block = getattr(node, "body", None)
@@ -113,15 +143,17 @@ def _statements(frame: FrameType, stream: bool) -> list[ast.stmt]:
 
 @functools.lru_cache(maxsize=1)
 def _parse(source: str) -> ast.AST:
-    # a notebook's cell, or a file that was edited since
+    # Parsing can fail for a notebook cell, or for a file that was edited after the script started.
     with contextlib.suppress(SyntaxError, ValueError):
         return ast.parse(source)
     return ast.Pass()
 
 
 def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """Yield each variable, and whether it is read, in the order of evaluation. Calls of `resume`
-    are left out.
+    """Yield the name of each variable in `node`, in the order of evaluation, with True for a read
+    and False for an assignment.
+
+    Calls of `resume` are skipped, including their arguments.
     """
     children = list(ast.iter_child_nodes(node))
     match node:
@@ -162,7 +194,9 @@ def _saves(node: ast.AST) -> bool:
 
 
 def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
-    """Return whether a `for` gets the same items in each run, unlike one over a queue."""
+    """Return True if the iterable of a `for` loop yields the same items in every run. A range does,
+    but a queue does not.
+    """
     match items:
         case ast.Call(ast.Name("enumerate" | "sorted" | "zip"), [inner, *_]):
             return _is_fixed(inner, values)
@@ -171,18 +205,25 @@ def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
     return isinstance(items, ast.Name) and isinstance(values.get(items.id), list | tuple | range)
 
 
-def _steered(loop: ast.For, restored: set[str]) -> bool:
-    """Return whether the state may decide which rounds are made."""
+def _depends_on_state(loop: ast.For, restored: set[str]) -> bool:
+    """Return True if a restored variable may decide which iterations run, because a condition,
+    comparison or iterable mentions it.
+    """
     parts = (getattr(node, field, None) for node in ast.walk(loop) for field in ("test", "iter"))
     comparisons = (node for node in ast.walk(loop) if isinstance(node, ast.Compare))
     return any(_mentions(part, restored) for part in (*parts, *comparisons) if part is not None)
 
 
 def _summary(value: Any, depth: int = 2) -> object:
-    """Return something that differs only if the value does, and that keeps no Ref or File alive."""
+    """Return a small summary of a value. If two summaries differ, the values differ too.
+
+    The summary must not keep a `Ref` or `File` alive, because that would stop a checkpoint from
+    deleting the stored data.
+    """
     numpy, generators = sys.modules.get("numpy"), sys.modules.get("numpy.random")
     if isinstance(value, float | complex):
-        return repr(value)  # NaN equals nothing
+        # We compare the text, because NaN is not equal to itself.
+        return repr(value)
     if isinstance(value, int | str | bytes):
         return value
     if isinstance(value, list | tuple | dict | set | deque):

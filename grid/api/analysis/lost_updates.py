@@ -1,18 +1,30 @@
-"""Raises an error if a task changes data of the script that the script reads later.
+"""Raises an error if a task changes data that the user's script reads later.
 
-`results.append(x)`, `done += 1` or `table[i] = x` in a task change only the copy in the worker.
-Often nobody minds: it is a cache, a model loaded once, a buffer. Rules:
+A task is a function call that runs in a worker process, on a copy of the script's data. A statement
+such as `results.append(x)`, `done += 1` or `table[i] = x` in a task changes only that copy, so the
+script would continue with stale data. We can't forbid all such changes, because many are harmless:
+a task may fill a cache, load a model once or reuse a buffer. A change is an error only if the
+script could notice that it was lost.
 
-- the calling process reads its source to find what it may still read after the call, outside the
-  tasks' own functions. Mostly that is nothing, and nothing more is done;
-- a worker compares only that before and after tasks, and spends at most a twentieth of its time on
-  each part of it, so that large data doesn't hide changes of small data;
-- objects of libraries are not looked into, since many keep notes for themselves;
-- an iterator that tasks advance is always an error: each process has a copy, so all would get the
-  same items;
-- generators of random numbers are seeded for each task, since copies would all give the same
-  numbers. The seed depends on the generator's state: a script that seeds it gets the same numbers
-  each time.
+The check has two halves:
+
+1. In the script's process, `watched` finds the variables that the function can change (see
+   `uses.py`) and that the script may read after the call (see `liveness.py`). Reads inside the
+   task's own functions don't count. Usually no variable qualifies, and nothing more is done.
+2. In the worker, `Guard` takes snapshots of those variables and compares them after tasks. Each
+   variable has its own budget of about a twentieth of the worker's time, so a large variable can't
+   crowd out the checks of a small one.
+
+The check can miss a change. For example, it ignores the contents of most library objects, because
+many of them update internal state when they are only read.
+
+Two kinds of objects get special treatment:
+
+- Advancing one of the script's iterators in a task is always an error. Each worker has its own
+  copy, so several tasks would receive the same items.
+- Random number generators are reseeded for each task, because all copies would produce the same
+  numbers. The seed depends on the generator's state, so a script that seeds its generator gets the
+  same numbers in every run.
 """
 
 from __future__ import annotations
@@ -37,17 +49,27 @@ from grid.api.errors import GridError
 from grid.api.pickling.definitions import SCALARS, same_objects
 
 NAME: Final = "watched"
-"""Of what `watched` returns, among the states around a function."""
+"""The key under which the result of `watched` is stored in the process state that is sent with a
+function.
+"""
 ARGUMENT: Final = "its argument"
-"""Stands among the names for what a function is called with."""
+"""A special entry in the list of watched names that stands for the task's arguments. The text
+appears in error messages.
+"""
 PRIVATE: Final = "private"
-"""Stands among them if the script also reads attributes like `_size`, which mostly are caches."""
+"""A special entry in the list of watched names. It means that the private attributes of arguments,
+such as `_size`, must be compared too. They are normally skipped because most are caches.
+"""
 SOURCES_MAX: Final = 100
-"""Objects looked at to find what an iterator takes its items from."""
-SHARE: Final = 20
-"""A look is followed by so many times its duration without one."""
+"""The limit on the number of objects that are inspected to find the collection behind an
+iterator.
+"""
+PAUSE_FACTOR: Final = 20
+"""The pause after a comparison, as a multiple of the time that the comparison took."""
 CHEAP_NS: Final = 100_000
-"""A look that takes less is worth it after each bundle's last task."""
+"""The duration below which a comparison counts as cheap. A cheap comparison always runs after the
+last task of a bundle (the tasks that a worker receives at once).
+"""
 _DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 _CONSTANT: Final[tuple[type, ...]] = (
     *SCALARS,
@@ -56,7 +78,7 @@ _CONSTANT: Final[tuple[type, ...]] = (
     partial,
     *_DEFINED,
 )
-_LOOKED_INTO: Final = (
+_COMPARED_MODULES: Final = (
     "argparse",
     "array",
     "builtins",
@@ -68,7 +90,9 @@ _LOOKED_INTO: Final = (
     "xml.etree.ElementTree",
     "_codecs",
 )
-"""Modules whose objects hold what is put there and nothing else."""
+"""The modules whose objects are compared by content. These objects change only when a program
+stores something in them.
+"""
 
 
 # ---- what the calling process may still read -----------------------------------------------------
@@ -77,32 +101,44 @@ _LOOKED_INTO: Final = (
 def watched(
     function: Any, given: Iterable[Any] = ()
 ) -> dict[str, tuple[tuple[str, ...], tuple[str, ...]]]:
-    """Return what a worker has to watch in calls of this function, as a state around it (see
-    `grid.api.session.process_state`).
+    """Return the names that a worker must watch during calls of `function`.
 
-    That is by name what calls can change and the running script may read after them, and the
-    generators of random numbers that calls may draw from. `given`: collections of what the function
-    will be called with.
+    The result is an entry for the process state that is sent with the function (see
+    `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
+    entry holds two tuples of names. The first lists the variables that tasks must not change. The
+    second lists the random number generators to reseed, and a notice about those is printed once
+    per function name.
+
+    `given` holds the iterables from which the function's arguments will come.
     """
     uses = uses_of(function)
     iterators = {name for name, get in uses.variables.items() if _is_iterator(get())}
     names = tuple(sorted(iterators | _read_later(uses, given)))
-    generators = tuple(sorted(name for name, get in uses.variables.items() if _is_generator(get())))
+    generators = tuple(
+        sorted(name for name, get in uses.variables.items() if _is_random_generator(get()))
+    )
     name = getattr(function, "__qualname__", "")
-    if generators and name not in _told:
-        _told.add(name)
+    if generators and name not in _notified:
+        _notified.add(name)
         drawn = ", ".join(sorted(set(map(plain, generators))))
         print(
-            f"grid: {name} draws from {drawn}: each task has random numbers of its own, not those of a loop",
+            f"grid: {name} draws from {drawn}: "
+            "each task has random numbers of its own, not those of a loop",
             file=sys.stderr,
         )
     return {NAME: (names, generators)} if names or generators else {}
 
 
-_told: set[str] = set()
+_notified: set[str] = set()
+"""The names of the functions for which the notice about random numbers has been printed."""
 
 
 def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
+    """Return the names of the variables that tasks can change and that the script may read
+    afterwards.
+
+    The result may include the special names ARGUMENT, OBJECT and PRIVATE.
+    """
     names = {
         name
         for name, get in uses.variables.items()
@@ -114,12 +150,13 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
         if _is_mutable(first := _first(source))
         for part in (source, *_flat(first))
     ]
-    # what it is a view of
+    # Changing a numpy view also changes the array that it is based on.
     items += [item.base for item in items if type(item).__module__ == "numpy"]
     items = list(filter(_is_mutable, items))
     if not names and not items:
         return set()
-    from grid.api.analysis import liveness  # ast takes a while to import
+    # The import is delayed because `liveness` imports `ast`, which is slow.
+    from grid.api.analysis import liveness
 
     read, values = liveness.read_later(
         {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}
@@ -166,27 +203,28 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
 
 
 def _is_iterator(value: Any) -> bool:
-    # `itertools.count().__next__`
+    # A bound method such as `itertools.count().__next__` counts as its iterator.
     kind = type(value.__self__ if isinstance(value, types.MethodWrapperType) else value)
     return kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__")
 
 
-def _is_generator(value: Any) -> bool:
+def _is_random_generator(value: Any) -> bool:
+    """Return True if `value` is a random number generator from `random` or numpy."""
     kinds = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
     return not kinds.isdisjoint(
         {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")}
     )
 
 
-def _number(generator: Any) -> int:
-    """64 bits that are the same for generators that would give the same."""
+def _state_hash(generator: Any) -> int:
+    """Return a 64-bit hash of a random number generator's state."""
     return int.from_bytes(
         hashlib.blake2b(pickle.dumps(generator, 5), digest_size=8).digest(), "big"
     )
 
 
 def seed(generator: Any, number: int) -> None:
-    """Have a generator begin anew."""
+    """Reseed a random number generator from `random` or numpy with `number`."""
     if hasattr(generator, "bit_generator"):
         generator.bit_generator.state = type(generator.bit_generator)(number).state
     else:
@@ -196,16 +234,19 @@ def seed(generator: Any, number: int) -> None:
 
 
 def _sources(given: Iterable[Any]) -> Iterator[Any]:
-    """The builtin collections that items come from: also through `enumerate`, `zip` or a
-    generator.
+    """Yield the collections that the iterables in `given` take their items from.
+
+    This also finds collections behind wrappers such as `enumerate`, `zip` and generators, without
+    advancing them.
     """
     left = list(given)
     for thing in left:
         if isinstance(thing, dict | list | tuple) or (
-            isinstance(thing, Sized) and type(thing).__module__ in _LOOKED_INTO
+            isinstance(thing, Sized) and type(thing).__module__ in _COMPARED_MODULES
         ):
             yield thing
-            if type(thing) is tuple:  # so `zip` keeps its iterators
+            # `zip` keeps its iterators in a tuple.
+            if type(thing) is tuple:
                 left += [part for part in thing[:SOURCES_MAX] if isinstance(part, Iterator)]
         elif (
             isinstance(thing, Iterable)
@@ -216,27 +257,31 @@ def _sources(given: Iterable[Any]) -> Iterator[Any]:
 
 
 def _first(collection: Any) -> Any:
-    """An item of a collection, or a value of a dictionary."""
+    """Return the first item of a collection or the first value of a dictionary. Return None if it
+    is empty.
+    """
     return next(iter(collection.values() if isinstance(collection, dict) else collection), None)
 
 
 def _is_mutable(value: Any) -> bool:
-    """Whether a look at this could tell that it was changed (see `_Pickler`)."""
+    """Return True if `value` can change in a way that `_snapshot` would detect."""
     if type(value) is tuple:
         return any(map(_is_mutable, value))
     kind = type(value)
     if isinstance(value, _CONSTANT) or getattr(value, "shape", None) == ():
         return False
-    return kind.__module__.startswith("pandas.") or _is_looked_into(kind)
+    return kind.__module__.startswith("pandas.") or _is_compared_by_content(kind)
 
 
-def _is_looked_into(kind: type) -> bool:
-    return kind.__module__ in _LOOKED_INTO or kind in (io.StringIO, io.BytesIO) or is_own(kind)
+def _is_compared_by_content(kind: type) -> bool:
+    return kind.__module__ in _COMPARED_MODULES or kind in (io.StringIO, io.BytesIO) or is_own(kind)
 
 
 def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
-    """Whether a variable's value is one of these, or has one in it: further inside, only the first
-    few parts are looked into.
+    """Return True if `value` is one of `things` or contains one of them.
+
+    All direct items of `value` are checked. To bound the cost, the search descends only into the
+    first 20 items of each container, and at most `depth` times.
     """
     ids = set(map(id, things))
     parts = (
@@ -257,62 +302,71 @@ def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
 
 
 class _Variable:
-    """One that tasks must not change, with a time budget of its own."""
+    """A variable that tasks must not change. Each variable has its own time budget for
+    comparisons.
+    """
 
     def __init__(self, name: str, get: Callable[[], Any]) -> None:
         self.name = name
         self._get = get
         self.iterator = value if _is_iterator(value := get()) else None
         self.due = 0
-        """When the next look is worth its time, in nanoseconds."""
+        """The time at which the next comparison is due, on the clock of `time.perf_counter_ns`."""
         start = time.perf_counter_ns()
-        self._before = _picture(value)
+        self._before = _snapshot(value)
         self._cost = time.perf_counter_ns() - start
-        """Of a look: the least so far, since one may be interrupted."""
+        """The duration of the fastest snapshot so far, in nanoseconds. We use the minimum because
+        an interruption can inflate any single measurement.
+        """
 
     def changed(self, last: bool) -> bool:
-        """Look whether it has changed, if that is due or cheap enough after a bundle's last
-        task.
+        """Return True if the variable has changed. Return False without comparing if no comparison
+        is due.
+
+        `last` is true after the last task of a bundle, when a cheap comparison runs even if it is
+        not due.
         """
         start = time.perf_counter_ns()
         if start < self.due and not (last and self._cost < CHEAP_NS):
             return False
         value = self._get()
-        now = _picture(value)
+        now = _snapshot(value)
         end = time.perf_counter_ns()
         self._cost = min(self._cost, end - start)
-        self.due = end + SHARE * self._cost
-        # a task may begin one of its own
+        self.due = end + PAUSE_FACTOR * self._cost
+        # A task is allowed to replace the script's iterator with a new one of its own.
         return now != self._before and (self.iterator is None or value is self.iterator)
 
 
 class Guard:
-    """Notices that tasks change what their script reads later."""
+    """Detects, in a worker, that tasks change data which the script reads later.
+
+    `names` and `generators` are the two tuples that `watched` returned in the script's process.
+    """
 
     def __init__(self, function: Any, names: Iterable[str], generators: Iterable[str]) -> None:
-        """`names` and `generators`: as `watched` returned them."""
         variables = uses_of(function).variables
         self._name = getattr(function, "__name__", type(function).__name__)
         self._compares_arguments = ARGUMENT in names
         self._private = PRIVATE in names
         self._watched = [_Variable(name, variables[name]) for name in names if name in variables]
         self._generators = [
-            (variables[name], _number(variables[name]()))
+            (variables[name], _state_hash(variables[name]()))
             for name in generators
             if name in variables
         ]
         self._argument_due = self._due = 0
-        """When the next look at an argument, and at a variable, is worth its time, in
-        nanoseconds.
+        """The times at which the next full comparison of an argument and the next comparison of a
+        variable are due, on the clock of `time.perf_counter_ns`.
         """
 
     def seeding(
         self, call: Callable[[Any], Any], seed_of: Callable[[int], int]
     ) -> Callable[[Any], Any]:
-        """Return a function that makes the call with generators of random numbers of the task's
-        own.
+        """Wrap `call` so that the script's random number generators are reseeded before each task.
 
-        `seed_of` makes the task's seed of the script's.
+        `seed_of` takes the hash of a generator's original state and returns the seed for the
+        current task.
         """
 
         def seeded(item: Any) -> Any:
@@ -323,7 +377,9 @@ class Guard:
         return seeded if self._generators else call
 
     def around(self, call: Callable[[Any], Any], count: int) -> Callable[[Any], Any]:
-        """Wrap `call` for `count` items: it raises GridError if it changes what it must not."""
+        """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError if it finds that
+        a task has changed a watched value.
+        """
         if self._compares_arguments:
             call = self._comparing(call)
         if not self._watched:
@@ -336,54 +392,65 @@ class Guard:
             if last or clock() >= self._due:
                 for variable in self._watched:
                     if variable.changed(last):
-                        self._tell(variable.name, variable.iterator is not None)
+                        self._raise_error(variable.name, variable.iterator is not None)
                 self._due = min(variable.due for variable in self._watched)
             return value
 
         return guarded
 
     def _comparing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call`: what is directly in an item is compared each time, what is deeper when that
-        is due.
+        """Wrap `call` so that it raises GridError if a task changes its arguments.
+
+        The direct contents of the arguments are compared for every task. Deeper contents are
+        compared only when the time budget allows. A task may change an argument if it also returns
+        that argument.
         """
         clock = time.perf_counter_ns
 
         def compared(item: Any) -> Any:
             start = clock()
-            look = _picture if start >= self._argument_due else _parts
+            look = _snapshot if start >= self._argument_due else _parts
             before = look(_contents(item, self._private))
             called = clock()
             value = call(item)
             returned = clock()
             after = look(_contents(item, self._private))
-            if look is _picture:
+            if look is _snapshot:
                 end = clock()
-                self._argument_due = end + SHARE * (called - start + end - returned)
+                self._argument_due = end + PAUSE_FACTOR * (called - start + end - returned)
                 changed = before != after
             else:
-                changed = not same_objects(before, after) and _picture(before) != _picture(after)
+                changed = not same_objects(before, after) and _snapshot(before) != _snapshot(after)
             if changed and not _shares(value, item):
-                self._tell(ARGUMENT)
+                self._raise_error(ARGUMENT)
             return value
 
         return compared
 
-    def _tell(self, name: str, advanced: bool = False) -> None:
+    def _raise_error(self, name: str, advanced: bool = False) -> None:
+        """Raise the GridError for a change of the variable `name`. `advanced` is true if the
+        variable is an iterator.
+        """
         what = name if name in (ARGUMENT, OBJECT) else repr(plain(name))
         if advanced:
             raise GridError(
-                f"{self._name} takes items from {what}, of which each process has a copy, so several tasks would get the same "
-                f"ones: pass them to the tasks, as in grid.map({self._name}, items, {plain(name)}), or begin one in each task"
+                f"{self._name} takes items from {what}, of which each process has a copy, "
+                "so several tasks would get the same ones: pass them to the tasks, "
+                f"as in grid.map({self._name}, items, {plain(name)}), or begin one in each task"
             )
         raise GridError(
-            f"{self._name} changes {what}, which the script reads later. It works in a process of its own, "
-            "so the script would not see the change: return what belongs there, and put it there in the script"
+            f"{self._name} changes {what}, which the script reads later. "
+            "It works in a process of its own, so the script would not see the change: "
+            "return what belongs there, and put it there in the script"
         )
 
 
 def _contents(item: Any, private: bool) -> list[Any]:
-    """A task's argument, or those in a tuple. Of the script's objects, the attributes but for
-    caches.
+    """Return the values to compare for a task's arguments, `item`.
+
+    Tuples are flattened. An instance of a user's class is replaced with a dictionary of its
+    attributes. That dictionary leaves out cached properties, and includes private attributes only
+    if `private` is true.
     """
     if type(item) is dict or type(item) is list:
         return [item]
@@ -404,7 +471,9 @@ def _contents(item: Any, private: bool) -> list[Any]:
 
 @functools.lru_cache(256)
 def _caches_of(kind: type) -> set[str] | None:
-    """The cached properties of a class of the script; None for others and for collections."""
+    """Return the names of the cached properties of a user's class. Return None for a library's
+    class or a subclass of a built-in collection.
+    """
     if not is_own(kind) or issubclass(kind, (dict, list, set, deque)):
         return None
     return {
@@ -416,7 +485,11 @@ def _caches_of(kind: type) -> set[str] | None:
 
 
 def _parts(contents: list[Any]) -> list[Any]:
-    """What is directly in a task's arguments. That takes far less time than unpickling it did."""
+    """Return the direct items of the collections in `contents`.
+
+    This is cheap enough for every task, since it takes far less time than unpickling the arguments
+    did.
+    """
     found: list[Any] = []
     for part in contents:
         if isinstance(part, dict):
@@ -427,12 +500,15 @@ def _parts(contents: list[Any]) -> list[Any]:
 
 
 def _shares(value: Any, item: Any) -> bool:
-    """Whether a call returns what it was given, for its caller to go on with."""
+    """Return True if a task's result, `value`, includes one of its mutable arguments. The script
+    then receives the change.
+    """
     found, given = ([part for part in _flat(thing) if _is_mutable(part)] for thing in (value, item))
     return any(one is other for one in found for other in given)
 
 
 def _flat(value: Any) -> Iterator[Any]:
+    """Yield a value and, if it is a tuple, all of its items recursively."""
     yield value
     if isinstance(value, tuple):
         for part in value:
@@ -440,12 +516,13 @@ def _flat(value: Any) -> Iterator[Any]:
 
 
 class _Pickler(pickle.Pickler):
-    """For a look at data: objects of libraries are told apart by their address alone."""
+    """A pickler for snapshots. It writes functions, classes and most library objects as their
+    addresses, and pandas objects as their arrays.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
-        """Part of pickle's protocol."""
         kind = type(obj)
-        if not isinstance(obj, _DEFINED) and _is_looked_into(kind):
+        if not isinstance(obj, _DEFINED) and _is_compared_by_content(kind):
             return NotImplemented
         if kind.__module__.startswith("pandas.") and hasattr(obj, "to_numpy"):
             parts = obj.items() if obj.ndim == 2 else [("", obj)]
@@ -453,12 +530,15 @@ class _Pickler(pickle.Pickler):
         return id, (id(obj),)
 
 
-def _picture(value: Any) -> Any:
-    """Equal for what holds the same."""
+def _snapshot(value: Any) -> Any:
+    """Return a snapshot of a value's contents, which can be compared with a later snapshot of the
+    same value.
+    """
     buffers: list[pickle.PickleBuffer] = []
     out = io.BytesIO()
     try:
         _Pickler(out, 5, buffer_callback=buffers.append).dump(value)
         return out.getvalue(), [zlib.crc32(buffer.raw()) for buffer in buffers]
-    except Exception:  # it can't be pickled: only another object in its place can be told
+    except Exception:
+        # For a value that can't be pickled, we can only detect that it was replaced.
         return id(value)

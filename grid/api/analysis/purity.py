@@ -1,12 +1,16 @@
-"""Proves that a function can neither open files nor look up names, as `eval("x")` does.
+"""Proves that a function can neither open files nor look up names at run time, as `eval("x")` does.
 
-Each `submit` checks whether the script's files, definitions and modules have changed since the
-function was sent. That costs a few microseconds, which matters only for the most trivial functions.
-For these, the check can be skipped, since their tasks could not tell the difference.
+Each `grid.submit` checks whether the script's files, definitions and modules have changed since the
+function was sent to the workers. That costs a few microseconds, which matters only for the most
+trivial functions. For those functions the check can be skipped, because their calls can't observe
+such changes.
 
-This is only an optimization, so it must never guess. A function is closed if its bytecode has no
-import and no access to any attribute, and if every global that it names is a constant, a pure
-built-in or another closed function. Such code can reach nothing but its arguments.
+This is only an optimization, so it must never guess. We call a function closed if it meets these
+conditions, which ensure that it can reach nothing but its arguments:
+
+- Its bytecode contains no import and no attribute access.
+- Every global that it names is a constant, a harmless built-in or another closed function.
+- It has no closure, attributes or keyword-only defaults, and its other defaults are constants.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ _FUNCTIONS: Final = (
     bool, bytes, complex, dict, enumerate, float, frozenset, int, list, range, reversed, set, slice,
     str, tuple, zip,
 )  # fmt: skip
+"""The built-in functions and types that a closed function may use."""
 _REACHING: Final = frozenset(
     opcode.opmap[name]
     for name in (
@@ -37,12 +42,16 @@ _REACHING: Final = frozenset(
     )
     if name in opcode.opmap
 )
-"""Instructions that lead from an object to others. Not every version of Python has all of them."""
+"""The instructions through which code can reach objects that it doesn't name. Not every version of
+Python has all of them.
+"""
 
 
 def is_closed(function: Any, parts: Sequence[Any]) -> bool:
-    """Whether this function can neither look names up nor open files. `parts`: functions and
-    classes in its pickle.
+    """Return True if `function` is closed, as the module's docstring defines it.
+
+    `parts` lists the functions and classes whose code is included in the function's pickle. All of
+    them must be closed functions.
     """
     return any(function is part for part in parts) and all(
         isinstance(part, types.FunctionType) and _is_closed(part, parts) for part in parts
@@ -55,6 +64,7 @@ def _is_closed(function: types.FunctionType, parts: Sequence[Any]) -> bool:
     if not all(type(value) in SCALARS for value in function.__defaults__ or ()):
         return False
     for code in nested(function.__code__):
+        # Each instruction takes two bytes, and the first byte is its opcode.
         if not _REACHING.isdisjoint(code.co_code[::2]):
             return False
         for name in code.co_names:

@@ -1,4 +1,13 @@
-"""What a call may use of the script: functions, and the variables and attributes around them."""
+"""Finds the functions, variables and attributes of the user's script that a function can reach.
+
+`lost_updates.py` uses this to learn which of the script's data a task (a call in a worker process)
+could modify. It runs the search both in the script's process and in the worker, and identifies
+variables by the names that are assigned here.
+
+The search starts at the function and follows its globals, its closure variables and the methods
+that its code mentions. It enters only the user's own code, never a library. Names are matched
+without running any code, so the result may include things that no call really uses.
+"""
 
 from __future__ import annotations
 
@@ -15,39 +24,49 @@ from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
-"""Stands among the variables for the list of `results.append`, and the like."""
+"""The variable name that stands for the object of a built-in method. If the task's function is
+`results.append`, this is the list `results`. The text appears in error messages.
+"""
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
-"""Methods that a call of a class or an object runs."""
+"""The methods that run when a class or an object is called, although the calling code doesn't name
+them.
+"""
 
 Variables: TypeAlias = dict[str, Callable[[], Any]]
 
 
 class Uses(NamedTuple):
-    """What a call may use of the script."""
+    """The parts of the script that the calls of one function may use."""
 
     codes: list[types.CodeType]
-    """Of the functions that it may run."""
+    """The code objects of the user's functions that a call may run."""
     variables: Variables
-    """Those that these use from around them. An attribute is called `.name`, that of a second
-    object `.name'`. What a module has may be read either way.
+    """A getter for each global, closure variable and attribute that those functions can reach.
+
+    A variable is listed under its name, and an attribute under `.name`. If a second object has an
+    attribute of the same name, that one is listed as `.name'`. A global of an imported user module
+    is listed as both `name` and `.name`, because code can read it in either way.
     """
     bound: set[str]
-    """Names of variables and attributes that they bind anew."""
+    """The names of the globals, closure variables and attributes that those functions assign to."""
     owners: list[Any]
-    """The script's own objects, classes and functions, which have the attributes."""
+    """The user's objects, classes and functions whose attributes are listed in `variables`."""
 
 
 def uses_of(function: Any) -> Uses:
-    """Return what calls of this function may use."""
+    """Return the parts of the script that calls of `function` may use."""
     codes: list[types.CodeType] = []
     found: Variables = {}
     bound: set[str] = set()
     owners: list[Any] = []
     modules: list[types.ModuleType] = []
-    left, seen = [function], {0}
+    pending, seen = [function], {0}
 
     def add(names: tuple[str, ...], get: Callable[[], Any]) -> None:
-        left.append(value := get())
+        """Record a variable under `names`. If it holds one of the user's classes or objects, record
+        that object's attributes instead.
+        """
+        pending.append(value := get())
         if (
             isinstance(value, types.ModuleType)
             and is_user_code(value.__name__)
@@ -61,10 +80,11 @@ def uses_of(function: Any) -> Uses:
                 found.setdefault(name, get)
         elif id(value) not in seen:
             seen.add(id(value))
-            left.extend(_definition(value, name) for name in _RUN_UNNAMED)
-            own(value)
+            pending.extend(_definition(value, name) for name in _RUN_UNNAMED)
+            add_owner(value)
 
-    def own(owner: Any) -> None:
+    def add_owner(owner: Any) -> None:
+        """Record the attributes of one of the user's objects, classes or functions."""
         owners.append(owner)
         for attribute in getattr(owner, "__dict__", ()):
             if attribute[:2] != "__":
@@ -73,8 +93,8 @@ def uses_of(function: Any) -> Uses:
                     name += "'"
                 found[name] = partial(vars(owner).get, attribute)
 
-    while left:
-        function = left.pop()
+    while pending:
+        function = pending.pop()
         while isinstance(function, partial):
             function = function.func
         if isinstance(function, types.MethodType):
@@ -92,13 +112,14 @@ def uses_of(function: Any) -> Uses:
             continue
         seen.add(id(function))
         codes.append(function.__code__)
-        own(function)
+        add_owner(function)
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
             add((name,), partial(cloudpickle._get_cell_contents, cell))
         for code in nested(function.__code__):
-            # also of modules that are found here
+            # A name may also be an attribute of a user module. `add` can extend `modules` during
+            # this loop, and the new modules are searched too.
             for values in itertools.chain([function.__globals__], map(vars, modules)):
                 for name in code.co_names:
                     if name in values:
@@ -106,13 +127,17 @@ def uses_of(function: Any) -> Uses:
                             (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
                             partial(values.get, name),
                         )
-            left += [_definition(owner, name) for name in code.co_names for owner in owners]
+            pending += [_definition(owner, name) for name in code.co_names for owner in owners]
             bound.update(_bound_by(code))
     return Uses(codes, found, bound, owners)
 
 
 def _definition(owner: Any, name: str) -> Any:
-    """Return the function that an object's or class's attribute of this name runs, if it does."""
+    """Look up `name` in the class of `owner`, or in `owner` itself if that is a class.
+
+    Return the underlying function of a property, class method or static method. Return None if the
+    name is not found.
+    """
     for kind in (owner if isinstance(owner, type) else type(owner)).__mro__:
         if name in vars(kind):
             found = vars(kind)[name]
@@ -123,14 +148,18 @@ def _definition(owner: Any, name: str) -> Any:
 
 
 def is_own(thing: Any) -> bool:
-    """Whether a function or class is the script's, or one of its own modules'."""
+    """Return True if a function or class is defined in the script or in one of the user's own
+    modules.
+    """
     name = getattr(thing, "__module__", None)
     return isinstance(name, str) and is_user_code(name)
 
 
 @functools.lru_cache(256)
 def _bound_by(code: types.CodeType) -> tuple[str, ...]:
-    """Variables from around it, and attributes, that a function binds anew."""
+    """Return the names of the globals, enclosing variables and attributes that the code assigns
+    to.
+    """
     import dis
 
     return tuple(
@@ -142,5 +171,5 @@ def _bound_by(code: types.CodeType) -> tuple[str, ...]:
 
 
 def plain(name: str) -> str:
-    """Of `Uses.variables`: as in the script."""
+    """Convert a key of `Uses.variables` to the name as the script spells it."""
     return name.strip(".'")

@@ -112,8 +112,8 @@ def _load(
         loading.states = {}
         try:
             loaded.append((load(bytes(data)), loading.states))
-        # A user's `__setstate__` may raise anything, or a module may be missing.
         except Exception:
+            # A user's `__setstate__` may raise anything, or a module may be missing.
             return None
         finally:
             loading.states = None
@@ -124,8 +124,8 @@ def _alike(old: Any, new: Any, old_states: States, new_states: States) -> bool:
     """Return True if two values have the same canonical pickle."""
     try:
         return _Canonical(old_states).written(old) == _Canonical(new_states).written(new)
-    # A user's `__reduce__` may raise anything, or the value may be nested too deeply.
     except Exception:
+        # A user's `__reduce__` may raise anything, or the value may be nested too deeply.
         return False
 
 

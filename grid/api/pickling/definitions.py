@@ -359,8 +359,8 @@ def _dump_values(data: Mapping[str, Any], missing: dict[str, str]) -> dict[str, 
     for name, value in data.items():
         try:
             found[name] = _dump(value, VALUE_BYTES_MAX, main_module.DATA)
-        # A user's pickling methods may raise anything.
         except Exception as error:
+            # A user's pickling methods may raise anything.
             missing[name] = str(error)
     return found
 

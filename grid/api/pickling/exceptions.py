@@ -273,8 +273,8 @@ def _part(value: Any, dumps: Callable[[Any], bytes]) -> Any:
         if len(data) <= limit.part_bytes:
             pickle.loads(data)
             return value
-    # A user's pickling methods may raise anything.
     except Exception:
+        # A user's pickling methods may raise anything.
         pass
     return LeftBehind(value)
 

@@ -36,8 +36,8 @@ def fingerprint(value: Any, stored: memoryview) -> int | None:
         checksum = _Checksum(stored)
         try:
             kind(checksum, 5, buffer_callback=checksum.add_buffer).dump(value)
-        # A class's own pickling methods may raise anything.
         except Exception:
+            # A class's own pickling methods may raise anything.
             continue
         return checksum.value
     return None

@@ -198,8 +198,8 @@ class TaskMain(types.ModuleType):
             for name, data in rest.values.items():
                 self._add(name, functools.partial(pickle.loads, data))
             self._define()
-        # A module may be missing on this machine, or the script's own code may raise.
         except Exception as error:
+            # A module may be missing on this machine, or the script's own code may raise.
             self.missing = dict.fromkeys(self.script.names, f"it can't be loaded here: {error}")
         finally:
             self.loading = None
@@ -278,8 +278,8 @@ def name_of(thing: Any) -> str:
     if kind.__reduce__ is not _REDUCE:
         try:
             own = thing.__reduce__()
-        # A user's `__reduce__` may raise anything.
         except Exception:
+            # A user's `__reduce__` may raise anything.
             return ""
         return own if isinstance(own, str) and values.get(own) is thing else ""
     if not is_bare(thing) or constant_name(thing):

@@ -351,8 +351,8 @@ def can_send(value: Any, loss: str) -> bool:
     """
     try:
         cloud_dumps(value)
-    # A user's pickling methods may raise anything.
     except Exception as error:
+        # A user's pickling methods may raise anything.
         warn(f"{loss} can't be sent: {error}", about=loss)
         return False
     return True

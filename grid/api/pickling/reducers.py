@@ -334,8 +334,8 @@ def is_bare(value: Any) -> bool:
     """Return True if an object has no state, so that its pickle would hold only its class."""
     try:
         reduced = value.__reduce_ex__(5)
-    # The object can't be pickled at all.
     except Exception:
+        # The object can't be pickled at all.
         return False
     return (
         reduced[0] is copyreg.__newobj__ and reduced[1] == (type(value),) and not any(reduced[2:])  # type: ignore[attr-defined]

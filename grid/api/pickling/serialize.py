@@ -434,8 +434,8 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
             data = _dump_failure(error, None)
             if len(data) <= EXCEPTION_BYTES_MAX and type(load_results(data)[0]) is type(error):
                 return _dump_failure(error, files) if files else data
-        # A user's pickling methods may raise anything.
         except Exception:
+            # A user's pickling methods may raise anything.
             continue
         finally:
             limit.part_bytes = None

@@ -70,8 +70,8 @@ def _failure(part: Any) -> Exception | None:
     """Return the exception that pickling `part` raises, or None if pickling succeeds."""
     try:
         cloud_dumps(part)
-    # A user's `__reduce__` may raise anything.
     except Exception as error:
+        # A user's `__reduce__` may raise anything.
         return error
     return None
 
