@@ -1,5 +1,15 @@
-"""Encrypted connections between peers.
+"""Encrypted, authenticated TCP connections between the peers of a grid.
 
-Start with `mesh.py`, which keeps them and hands on what arrives. `channel.py` is one of them,
-encrypted by `noise.py`; `outgoing.py` is the queue of messages to each peer.
+Start with `mesh.py`, through which the daemon sends messages and requests to other peers by id.
+
+- `noise.py` implements the Noise handshake, `hello.py` defines the proofs of identity that it
+  carries, and `channel.py` uses both to encrypt one connection.
+- `link.py` multiplexes messages and requests over a connection, as the frames of `frames.py`.
+- `dialling.py` opens connections. `reception.py` accepts them, at the rate that `pacing.py` allows.
+- `remote.py` holds the state for each other peer, and `twins.py` detects cloned machines.
+- `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
+- `outgoing.py` queues messages for senders that cannot wait.
+- `meter.py` measures the speed of file transfers, and `compression.py` compresses slow ones.
+- `join.py` gets a certificate for a new machine that has an invite.
+- `errors.py` and `limits.py` define the exceptions and the limits.
 """

@@ -1,19 +1,24 @@
-"""An authenticated, encrypted channel of records over one stream: the handshake's shell and the
-record layer.
+"""The handshake and the encryption of one TCP connection between two peers.
 
-On the wire: each side's clear preamble (magic and protocol version), three Noise XX messages behind
-u16 lengths, then records behind u32 lengths. Rules this file keeps:
+The peer that connects calls `initiate`, and the peer that accepts calls `respond`. Both get a
+`SecureChannel`, which sends and receives encrypted byte strings called records.
 
-- the initiator has verified the responder's membership before it sends anything of its own (message
-  3);
-- the responder computes and tells nothing for who doesn't know the grid's id (as WireGuard's
-  `mac1`), and sends no more than it got: if its hello is longer, it asks for padding first;
-- each wait in a handshake is under one deadline; whatever goes wrong, the stream is closed and one
-  HandshakeError tells;
-- a record's length is its associated data, so nobody can cut or join records; records may be longer
-  than Noise's 65,535 bytes (a deviation: the limit is for small devices), and both ends rekey after
-  each REKEY_RECORDS of them;
-- a length is checked before memory is taken.
+Each side first sends a plaintext preamble with a magic number and its protocol version. The three
+messages of a Noise XX handshake follow, each with a 16-bit length prefix. The second and third
+contain their sender's hello, which proves its identity (see `grid.transport.hello`). Records
+follow, each with a 32-bit length prefix. The responder's first record is its verdict, which accepts
+or refuses the connection.
+
+- The initiator verifies the responder's membership before it reveals its own identity.
+- The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
+  valid tag, the responder does no expensive work and reveals only its protocol version.
+- The responder's hello must not amplify traffic. If it is longer than the initiator's first
+  message, the responder first asks the initiator to send padding.
+- A handshake has a deadline. If it fails, the stream is closed and a `HandshakeError` is raised.
+- A record's length prefix is authenticated, so an attacker cannot split or merge records.
+- Records may exceed the 65,535 bytes that the Noise specification allows, since that limit is meant
+  for small devices. Both sides derive a new key after every `REKEY_RECORDS` records.
+- A length is checked before memory is allocated for it.
 """
 
 from __future__ import annotations
@@ -63,7 +68,7 @@ from grid.transport.noise import (
 )
 
 MAGIC: Final = b"\xf0grid\r\n\x1a"
-"""No text protocol begins so, and what mangles line ends mangles it (as PNG's does)."""
+"""No text protocol starts with these bytes. As in PNG, they also reveal altered line endings."""
 _PREAMBLE: Final = struct.Struct(">8sH")
 _SHORT: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
@@ -71,7 +76,7 @@ _LOST: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
 class _Input:
-    """Exact reads from a stream, many small records a system call."""
+    """A buffered reader, which lets one system call deliver many small records."""
 
     def __init__(self, stream: HalfCloseableStream) -> None:
         self._stream = stream
@@ -79,7 +84,10 @@ class _Input:
         self._at = 0
 
     async def exactly(self, size: int, patience_s: float = math.inf) -> memoryview:
-        """Return the next `size` bytes. Raises ChannelClosed, also when none comes for so long."""
+        """Return the next `size` bytes.
+
+        Raises ChannelClosed if the stream ends or no byte arrives for `patience_s` seconds.
+        """
         if len(self._data) - self._at < size:
             parts = [self._data[self._at :]]
             missing = size - len(parts[0])
@@ -104,7 +112,10 @@ class _Input:
 
 
 class SecureChannel:
-    """One established channel. One task may receive while another one sends."""
+    """An encrypted connection after its handshake. One task may receive while another sends.
+
+    `hello` is the other side's hello, and `initiator` is true if this side opened the connection.
+    """
 
     def __init__(
         self,
@@ -123,7 +134,9 @@ class SecureChannel:
         self.initiator = initiator
 
     async def send(self, *records: Buffer) -> None:
-        """Send records in one write. Raises ChannelClosed; the channel is unusable then."""
+        """Send `records` in one write. Raises ChannelClosed, after which the channel is
+        unusable.
+        """
         try:
             await self._stream.send_all(self._sealed(records))
         except _LOST as error:
@@ -147,8 +160,10 @@ class SecureChannel:
         return buffer
 
     async def receive(self, patience_s: float = math.inf) -> bytes:
-        """Return the next record. Raises ChannelClosed, for good: when no byte comes for so long,
-        or the record does not authenticate.
+        """Return the next record.
+
+        Raises ChannelClosed if the connection ends, no byte arrives for `patience_s` seconds, or
+        the record fails authentication. The channel is unusable after that.
         """
         prefix = await self._input.exactly(_LENGTH.size, patience_s)
         (size,) = _LENGTH.unpack(prefix)
@@ -164,7 +179,7 @@ class SecureChannel:
         return record
 
     async def aclose(self) -> None:
-        """Close at once; never blocks."""
+        """Close the connection immediately, without blocking."""
         await trio.aclose_forcefully(self._stream)
 
 
@@ -178,11 +193,15 @@ async def initiate(
     authenticated: Callable[[Hello], None] = lambda hello: None,
     verdict_s: float = HANDSHAKE_S,
 ) -> tuple[SecureChannel, Verdict]:
-    """Run the dialler's side; closes the stream unless it returns. Raises HandshakeError; Refused
-    with the other's reason.
+    """Run the handshake as the side that connects. Return the channel and the responder's verdict.
 
-    `authenticated` is called between the responder's proof and our own: it may raise to call the
-    whole thing off. `verdict_s`: seconds to wait for the responder's decision after that.
+    If `expected` is given, the responder must have that id. A machine that is joining passes its
+    invite's key as `invite`. `authenticated` is called after the responder has proven its identity
+    and before this side does, and it may raise an exception to abort the handshake. `verdict_s` is
+    the timeout for the verdict.
+
+    Raises `Refused` if the responder declines, and another `HandshakeError` for other failures. The
+    stream is closed on any failure, including cancellation.
     """
     async with _guarded(stream):
         with _deadline(HANDSHAKE_S):
@@ -192,6 +211,7 @@ async def initiate(
             await stream.send_all(_preamble() + _framed(_tag(credentials.grid, opening) + opening))
             await _read_preamble(source, stream)
             answer = await _read_framed(source)
+            # A two-byte answer is the responder's request for that many bytes of padding.
             if len(answer) == _SHORT.size:
                 await stream.send_all(bytes(_SHORT.unpack(answer)[0]))
                 answer = await _read_framed(source)
@@ -224,10 +244,11 @@ async def respond(
     credentials: Credentials,
     turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
 ) -> SecureChannel:
-    """Run the listener's side; closes the stream unless it returns. Raises HandshakeError.
+    """Run the handshake as the side that accepts. Raises HandshakeError after closing the stream.
 
-    The hello is authenticated but for membership: the caller checks that (or the invite), then
-    sends a verdict. `turn` is awaited before anything costly is done.
+    The returned channel's hello proves only that the initiator holds its key. The caller must check
+    the initiator's membership or invite, and then send a verdict. `turn` is awaited before any
+    expensive cryptography, so that the caller can limit the rate of handshakes.
     """
     async with _guarded(stream):
         with _deadline(HANDSHAKE_S):
@@ -280,7 +301,11 @@ def _framed(message: bytes) -> bytes:
 async def _read_preamble(
     source: _Input, stream: HalfCloseableStream, *, answer: bool = False
 ) -> None:
-    """Check the other end's preamble; a responder with another version says its own first."""
+    """Read and check the other side's preamble.
+
+    If `answer` is true and the versions differ, send our own preamble before raising, so that the
+    other side can report the mismatch too.
+    """
     magic, theirs = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
     if magic != MAGIC:
         raise NotAPeer("what is there does not speak the grid's protocol")
@@ -292,7 +317,9 @@ async def _read_preamble(
 
 
 async def _drain(stream: HalfCloseableStream) -> None:
-    """Wait for the other end to close: closing first could reset what we sent."""
+    """Wait for the other side to close. Closing first could cause a reset that discards our
+    data.
+    """
     with trio.move_on_after(DRAIN_S):
         await stream.send_eof()
         for _ in range(DRAIN_READS_MAX):
@@ -309,7 +336,7 @@ async def _read_framed(source: _Input) -> bytes:
 
 @asynccontextmanager
 async def _guarded(stream: HalfCloseableStream) -> AsyncIterator[None]:
-    """Close the stream on any failure, and give all failures of the other end one type."""
+    """Close the stream on any failure, and convert the other side's errors to `HandshakeError`."""
     try:
         yield
     except BaseException as error:
@@ -323,7 +350,7 @@ async def _guarded(stream: HalfCloseableStream) -> AsyncIterator[None]:
 
 @contextmanager
 def _deadline(seconds: float) -> Iterator[None]:
-    """`trio.fail_after` with our own error."""
+    """Act like `trio.fail_after`, but raise `HandshakeTimeout`."""
     try:
         with trio.fail_after(seconds):
             yield

@@ -1,8 +1,11 @@
-"""Compresses chunks of blobs for links that are slower than compressing is.
+"""Compresses chunks of blobs (stored files) on connections that are slower than the compressor.
 
-The sender decides, by how long its writes to the connection take. A reader can't: it would take a
-busy sender for a slow link, and compressing would keep it so. The reader knows how long the chunk
-is, so an answer that is shorter is compressed, and none unpacks to more than was asked for.
+The sender decides whether to compress, based on how long its writes to the connection take. The
+receiver cannot decide, because it would mistake a busy sender for a slow network, and compression
+would make that sender busier still.
+
+No flag marks a compressed chunk. The receiver knows the length that it requested, so a shorter
+answer must be compressed. It never decompresses more than the requested length.
 """
 
 from __future__ import annotations
@@ -13,16 +16,18 @@ from typing import Final
 from grid.transport.noise import Buffer
 
 SLOW_BYTES_PER_S: Final = 15e6
-"""Above Fast Ethernet and most Wi-Fi, and a quarter of what an old core compresses."""
+"""Connections below this speed are compressed. It is faster than Fast Ethernet and most Wi-Fi, and
+a quarter of the speed at which an old core compresses.
+"""
 SAMPLE_BYTES: Final = 8 << 10
-"""Tried first: photos, archives and noise then cost a fifth of a millisecond for each megabyte."""
+"""A sample of this size is compressed first, so incompressible data costs only 0.2 ms per MB."""
 RATIO_MAX: Final = 0.9
-"""A sample that shrinks less isn't worth the processor's time."""
+"""A chunk is compressed only if its sample shrinks to at most this fraction of its size."""
 LEVEL: Final = 1
 
 
 def compress(data: Buffer) -> Buffer:
-    """Return the bytes compressed, or as they are if that would hardly make them shorter."""
+    """Return `data` compressed, or unchanged if compression would save little."""
     sample = memoryview(data)[max(0, len(data) - SAMPLE_BYTES) // 2 :][:SAMPLE_BYTES]
     if len(zlib.compress(sample, LEVEL)) > RATIO_MAX * len(sample):
         return data
@@ -31,7 +36,7 @@ def compress(data: Buffer) -> Buffer:
 
 
 def decompress(data: bytes, length: int) -> bytes:
-    """Return at most `length` bytes of what was compressed; none if it is nonsense."""
+    """Return at most `length` bytes of decompressed data, or b"" if `data` is invalid."""
     try:
         return zlib.decompressobj().decompress(data, length)
     except zlib.error:

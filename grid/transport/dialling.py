@@ -1,4 +1,9 @@
-"""Opening connections: a peer's addresses are tried in turn, each for a bounded time."""
+"""Opens encrypted connections to other peers for `grid.transport.mesh`.
+
+A peer is identified by its id and can have several addresses, which change over time. `AddressBook`
+remembers the recent ones. `Dialler` tries them in turn, each with a timeout, and then looks the
+peer up in the DHT.
+"""
 
 from __future__ import annotations
 
@@ -20,26 +25,30 @@ from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
 log = logging.getLogger(__name__)
 
 ADDRESSES_PER_PEER_MAX = 4
-"""A dead one costs up to CONNECT_S, so only the best are remembered."""
+"""The most addresses remembered for one peer. Each dead address can delay a dial by `CONNECT_S`."""
 LOCATE_S = 5.0
-"""For the DHT to find a peer's address."""
+"""The timeout for looking up a peer's address in the DHT."""
 
 Locate = Callable[[PeerId], Awaitable[Sequence[Address]]]
 
 
 async def open_stream(network: Network, address: Address) -> HalfCloseableStream:
-    """Return a raw connection within CONNECT_S. Raises OSError, also for nonsense."""
+    """Open a TCP connection within `CONNECT_S`. Raises OSError, even for a malformed address."""
     try:
         with trio.fail_after(CONNECT_S):
             return await network.open_stream(address)
     except trio.TooSlowError:
         raise TimeoutError(f"no answer within {CONNECT_S:g} s") from None
-    except (ValueError, OverflowError, TypeError) as error:  # a host name that can't be one
+    except (ValueError, OverflowError, TypeError) as error:  # The host name is malformed.
         raise OSError(f"not an address: {error}") from error
 
 
 class AddressBook:
-    """Where peers were last reached. All of the `held` ones, and the latest of the others."""
+    """The recent addresses of other peers.
+
+    Peers for which `held` returns true are always remembered. Of the others, only the most recent
+    are.
+    """
 
     def __init__(self, held: Callable[[PeerId], bool] = lambda peer: False) -> None:
         self._known: OrderedDict[PeerId, list[Address]] = OrderedDict()
@@ -52,21 +61,29 @@ class AddressBook:
         return list(self._known.get(peer, ()))
 
     def learn(self, peer: PeerId, addresses: Iterable[Address]) -> None:
-        """Best first; they go before what was known."""
+        """Remember `addresses`, which are ordered best first, ahead of the peer's older
+        addresses.
+        """
         merged = list(dict.fromkeys([*addresses, *self._known.get(peer, ())]))
         self._known[peer] = merged[:ADDRESSES_PER_PEER_MAX]
         self._known.move_to_end(peer)
         self.tidy()
 
     def tidy(self) -> None:
-        """Forget what is too much."""
+        """Forget the oldest peers that are not held, until `ADDRESSES_KNOWN_MAX` such peers
+        remain.
+        """
         if len(self._known) > ADDRESSES_KNOWN_MAX:
             spare = [peer for peer in self._known if not self._held(peer)]
             for peer in spare[: max(0, len(spare) - ADDRESSES_KNOWN_MAX)]:
                 del self._known[peer]
 
     def learn_from(self, hello: Hello, remote: Address, *, dialled: bool) -> None:
-        """Learn from a handshake: the address dialled, the one the peer names, the host we see."""
+        """Remember the addresses that a handshake with the peer at `remote` has revealed.
+
+        They are `remote` itself if we dialled it, the address that the peer advertises, and the
+        advertised port on the host of `remote`.
+        """
         found = [remote] if dialled else []
         named = parse_address(hello.address)
         if named is not None:
@@ -94,7 +111,7 @@ class Dialler:
         expected: PeerId | None = None,
         authenticated: Callable[[Hello], None] = lambda hello: None,
     ) -> SecureChannel:
-        """One try at one address. Raises OSError, TimeoutError, HandshakeError."""
+        """Connect to one address and run the handshake. Raises OSError or HandshakeError."""
         stream = await open_stream(self._network, address)
         channel, _ = await initiate(
             stream, self._credentials, purpose, expected=expected, authenticated=authenticated
@@ -109,7 +126,10 @@ class Dialler:
         addresses: Iterable[Address] = (),
         authenticated: Callable[[Hello], None] = lambda hello: None,
     ) -> SecureChannel:
-        """Try these addresses, then known ones, then `locate`. Raises PeerUnreachable, Refused."""
+        """Connect to `peer`, trying `addresses`, then its remembered addresses, then a lookup.
+
+        Raises Refused if the peer declines, and PeerUnreachable if no address works.
+        """
         tried: dict[Address, str] = {}
         protocol = None
         for located in (False, True):
@@ -139,7 +159,11 @@ class Dialler:
 
 
 def brief(error: BaseException) -> str:
-    """An error in a few words: of trio's "all attempts failed", what one of the attempts said."""
+    """Return a short description of `error`.
+
+    For trio's generic error that all connection attempts failed, describe the first attempt's
+    error.
+    """
     cause = error.__cause__
     if isinstance(error, OSError) and error.strerror is None and cause is not None:
         return brief(cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause)

@@ -1,4 +1,8 @@
-"""What can go wrong between peers. Each text is one line: what is wrong and what to do."""
+"""The exceptions for failures of connections between peers.
+
+Their messages can be shown to users, so each is one line that says what is wrong and, where
+possible, what to do.
+"""
 
 from __future__ import annotations
 
@@ -6,57 +10,56 @@ from dht.core.identity import PeerId
 
 
 class TransportError(Exception):
-    """Base of everything the transport raises."""
+    """The base class of the transport's exceptions."""
 
 
 class ChannelClosed(TransportError):
-    """The connection is gone: closed, reset, silent for too long, or its bytes were altered."""
+    """The connection was closed, was reset, timed out, or delivered corrupted data."""
 
 
 class HandshakeError(TransportError):
-    """The connection was not accepted, by us or by the other end."""
+    """The handshake failed, or one of the two sides refused the connection."""
 
 
 class NotAPeer(HandshakeError):
-    """What answers (or calls) does not speak our protocol at all."""
+    """The other side does not speak the grid's protocol."""
 
 
 class VersionMismatch(HandshakeError):
-    """The other end speaks another version of the protocol."""
+    """The other side speaks another version of the protocol."""
 
     def __init__(self, theirs: int, ours: int) -> None:
         side = "there" if theirs < ours else "here"
         super().__init__(
-            f"the peer speaks protocol version {theirs}, this one version {ours}: update peergrid {side}"
+            f"the peer speaks protocol version {theirs}, this one version {ours}: "
+            f"update peergrid {side}"
         )
         self.theirs = theirs
         self.ours = ours
 
 
 class WrongGrid(HandshakeError):
-    """The other end runs the handshake of another grid (or its bytes were altered on the way)."""
+    """The other side belongs to another grid, or its handshake was altered in transit."""
 
 
 class NotAMember(HandshakeError):
-    """The other end's certificate does not make it a member: expired, revoked, someone else's."""
+    """The other side's certificate is invalid, expired or revoked, or belongs to another key."""
 
 
 class WrongPeer(HandshakeError):
-    """Somebody else answers at this address than the peer we dialled."""
+    """The peer that answered at the address is not the peer that we wanted to reach."""
 
 
 class BrokenOff(HandshakeError):
-    """The other end closed the connection in the middle of the handshake, as one does that is
-    flooded.
-    """
+    """The other side closed the connection during the handshake, as an overloaded peer does."""
 
 
 class HandshakeTimeout(HandshakeError):
-    """The other end went silent in the middle of the handshake."""
+    """The other side stopped responding during the handshake."""
 
 
 class Refused(HandshakeError):
-    """The other end said no; `code` is one of `hello.Code`."""
+    """The other side refused the connection. `code` is the code of its `hello.Verdict`."""
 
     def __init__(self, code: str, text: str, proof: bytes = b"") -> None:
         super().__init__(text)
@@ -66,10 +69,10 @@ class Refused(HandshakeError):
 
 
 class PeerUnreachable(TransportError):
-    """No connection to this peer can be had, or it broke while an answer was awaited."""
+    """A connection to the peer could not be opened, or it broke before the answer arrived."""
 
     def __init__(self, peer: PeerId, why: str, protocol: int | None = None) -> None:
-        """`protocol` is the version of the protocol that answered, if it was not ours."""
+        """Create the error. `protocol` is the peer's protocol version, if it differs from ours."""
         super().__init__(f"peer {peer.hex()[:10]} can't be reached: {why}")
         self.protocol = protocol
         self.peer = peer
@@ -77,7 +80,7 @@ class PeerUnreachable(TransportError):
 
 
 class RemoteError(TransportError):
-    """The other peer's answer to a request is an error. Handlers raise it to send one."""
+    """A request was answered with an error. A request handler raises it to send such an answer."""
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)
@@ -86,7 +89,7 @@ class RemoteError(TransportError):
 
 
 class BlobMissing(TransportError):
-    """The peer does not hold (all of) the range of the blob that was asked for."""
+    """The peer does not have the whole requested range of the blob (a stored file)."""
 
     def __init__(self, peer: PeerId, blob: bytes) -> None:
         super().__init__(f"peer {peer.hex()[:10]} does not hold blob {blob.hex()[:10]}")
@@ -95,7 +98,9 @@ class BlobMissing(TransportError):
 
 
 class JoinError(TransportError):
-    """The invite did not work; `code`: expired, used, unknown, unreachable, wrong-grid, …"""
+    """Joining with an invite failed. `code` names the reason, such as "expired" or
+    "unreachable".
+    """
 
     def __init__(self, code: str, text: str) -> None:
         super().__init__(text)

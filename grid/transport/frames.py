@@ -1,5 +1,7 @@
-"""What connections carry, and the bounded queues in which it waits: to be sent, or to be
-handled.
+"""Frames, the units that a connection between peers carries, and a bounded queue for them.
+
+Each connection (`grid.transport.link`) has one queue of frames to send and one queue of received
+messages. The constants below are the kinds of frame.
 """
 
 from __future__ import annotations
@@ -18,20 +20,24 @@ REQUEST: Final = 2
 REPLY: Final = 3
 ERROR: Final = 4
 CANCEL: Final = 5
-"""The answer to the request with this id is no longer wanted."""
+"""The sender has stopped waiting for the answer to the request that has this frame's id."""
 PING: Final = 6
-"""Its id is 1 where the sender keeps the connection: it dials again when the connection breaks."""
+"""A keepalive. Its id is 1 if the sender wants a permanent connection and will redial after a
+break.
+"""
 BYE: Final = 7
-"""The sender has said all. The other end says the rest, and then the same."""
+"""The sender has finished sending. The receiver sends its queued frames and then its own `BYE`."""
 DIAL_ME: Final = 8
-"""A request: open a connection for blobs to me, as I can't open one to you."""
+"""A request that the receiver open a connection for file transfers, because the sender cannot."""
 TWIN: Final = 9
-"""A request: another process has your identity, and one of you must go. See
-`grid.transport.twins`.
+"""A request that reports that another process uses the receiver's key (see
+`grid.transport.twins`).
 """
 
 FRAME_OVERHEAD_BYTES: Final = 64
-"""What a queued frame costs besides its payload, so that empty messages count too."""
+"""The size that a queued frame counts in addition to its payload, so that empty frames count
+too.
+"""
 
 
 class Frame(NamedTuple):
@@ -41,7 +47,7 @@ class Frame(NamedTuple):
 
 
 class FrameQueue:
-    """Many tasks put, one takes."""
+    """A queue of frames that is bounded in bytes. It has many producers and one consumer."""
 
     def __init__(self) -> None:
         self._frames: deque[Frame] = deque()
@@ -54,28 +60,29 @@ class FrameQueue:
         return len(self._frames)
 
     def force(self, frame: Frame) -> None:
-        """Queue regardless of the bound: for what the transport itself says."""
+        """Add a frame even if the queue is full. The transport uses this for its control frames."""
         self._frames.append(frame)
         self._bytes += len(frame.payload) + FRAME_OVERHEAD_BYTES
         self._work.unpark()
 
     def offer(self, frame: Frame) -> bool:
-        """Queue unless full; never waits."""
+        """Add a frame and return True, or return False if the queue is full."""
         if self._bytes >= QUEUE_BYTES_MAX:
             return False
         self.force(frame)
         return True
 
     async def put(self, frame: Frame) -> None:
-        """Queue a frame, waiting for room. Raises PeerUnreachable if the connection has ended."""
+        """Add a frame, waiting while the queue is full. Raises PeerUnreachable if it is closed."""
         while self._closed is None and not self.offer(frame):
             await self._room.park()
         if self._closed is not None:
             raise self._closed
 
     async def take(self) -> list[Frame]:
-        """Return the next frames, as many as one write should carry; none if the queue is
-        closed.
+        """Wait for frames, and return as many as suit one write.
+
+        Return an empty list once the queue is closed and empty.
         """
         while not self._frames and self._closed is None:
             await self._work.park()
@@ -89,7 +96,7 @@ class FrameQueue:
         return taken
 
     def close(self, why: PeerUnreachable) -> None:
-        """The connection has ended: whoever waits for room gets `why`."""
+        """Close the queue. Waiting and future calls of `put` raise `why`."""
         self._closed = why
         self._work.unpark_all()
         self._room.unpark_all()

@@ -1,4 +1,4 @@
-"""What a mesh asks of the peer it belongs to."""
+"""The callbacks through which `grid.transport.mesh.Mesh` passes incoming traffic to the daemon."""
 
 from __future__ import annotations
 
@@ -11,21 +11,38 @@ from grid.transport.noise import Buffer
 
 
 class MeshHandler(Protocol):
-    """What the peer does with what arrives. Only a RemoteError leaves the connection up."""
+    """The daemon's handlers for events on its connections to other peers.
+
+    An exception from `on_up` or `on_message` closes that peer's connection. An exception from
+    another callback fails only the request that it was handling.
+    """
 
     async def on_message(self, peer: PeerId, message: bytes) -> None:
-        """In order, one at a time for each peer; not cancelled when the connection goes."""
+        """Handle a one-way message.
+
+        A peer's messages are handled in order, one at a time. The call is not cancelled if the
+        connection breaks.
+        """
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
-        """The answer; may raise RemoteError. Cancelled when the asker gives up or its connection
-        goes: shield what must not be."""
+        """Return the answer to a request, or raise RemoteError to answer with an error.
+
+        The call is cancelled if the requester gives up or the connection breaks, so it must shield
+        any work that has to complete.
+        """
 
     async def on_up(self, peer: PeerId, hello: Hello) -> None: ...
 
     async def on_down(self, peer: PeerId, why: str) -> None: ...
 
     async def admit(self, invite: bytes, key: bytes, hello: Hello) -> Chain:
-        """Return a chain for the joiner's key, given the invite's. Raises RemoteError."""
+        """Return a certificate chain for a joining machine, or raise RemoteError to refuse it.
+
+        `invite` is the public key of the machine's invite, and `key` is the machine's own public
+        key.
+        """
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> Buffer | None:
-        """Exactly these bytes (length ≤ 1 MiB), or None when they are not all held."""
+        """Return exactly this range (at most 1 MiB) of a stored file, or None if any of it is
+        missing.
+        """

@@ -1,8 +1,14 @@
-"""What peers say of themselves inside the handshake, and how it is made and checked.
+"""The messages with which two peers identify themselves when a connection opens.
 
-A hello proves: the sender holds the ed25519 key (it signed the Noise static key this handshake runs
-under), and that key is a member's (its certificate chain). A joiner has no chain: it signs with its
-invite's key instead. Nothing in a hello is used before it passed `check`.
+The Noise handshake (`grid.transport.channel`) proves only that each side holds a Noise static key,
+which each process generates at startup. Each side therefore also sends a `Hello`. It contains a
+signature over that static key by the peer's permanent ed25519 key, and a certificate chain that
+shows that the permanent key belongs to a member of the grid. A machine that is still joining has no
+chain, so it adds a signature by its invite's key instead.
+
+A hello must not be trusted until `Credentials.read` has verified its signatures. Its chain is
+verified separately, by `Credentials.check_member`. The side that accepted the connection finally
+sends a `Verdict`.
 """
 
 from __future__ import annotations
@@ -24,32 +30,37 @@ STATIC_DOMAIN: Final = "grid/noise-static/1"
 JOIN_DOMAIN: Final = "grid/join/1"
 
 PEER: Final = "peer"
-"""Purpose: messages and requests, both ways; one such connection a pair."""
+"""The purpose of a connection for messages and requests. Each pair of peers has at most one."""
 BLOBS: Final = "blobs"
-"""Purpose: both ends read each other's blobs."""
+"""The purpose of a connection over which both sides read each other's blobs (stored files)."""
 JOIN: Final = "join"
-"""Purpose: who dials holds an invite and wants a certificate."""
+"""The purpose of a connection on which a new machine exchanges its invite for a certificate."""
 KNOCK: Final = "knock"
-"""Purpose: none but to hear the verdict, which tells a revoked peer that it is."""
+"""The purpose of a connection that only fetches a verdict, so that a revoked peer learns its
+status.
+"""
 
 
 class Hello(codec.Struct, frozen=True):
-    """One end of a connection. Fields are only ever added at the end, with a default."""
+    """One side's identity and description. New fields must be added at the end, with a default."""
 
-    public: bytes  # ed25519
-    signature: bytes  # over the Noise static key
+    public: bytes  # The sender's permanent ed25519 public key.
+    signature: bytes  # The permanent key's signature over the Noise static key.
     chain: Chain
-    purpose: str  # the initiator's; "" in the responder's
-    address: str = ""  # "host:port" where this peer wants to be dialled, or ""
+    purpose: str  # PEER, BLOBS, JOIN or KNOCK. It is empty in the responder's hello.
+    address: str = ""  # The "host:port" at which the sender accepts connections, if known.
     name: str = ""
-    version: str = ""  # of the program, for people
-    info: bytes = b""  # opaque here
-    claim: Claim | None = None  # joiner: proves to other members that it used the invite
-    invite: bytes = b""  # joiner: the invite's public key
-    # joiner: by the invite's key, over its own key and Noise static key
+    version: str = ""  # The version of peergrid, for display.
+    info: bytes = b""  # Data for higher layers, which the transport does not interpret.
+    claim: Claim | None = None
+    """A joining machine's signed request, which proves to other members that it used the invite."""
+    invite: bytes = b""
+    """The public key of a joining machine's invite."""
     invite_signature: bytes = b""
-    started_s: float = 0.0  # unix time at which this process began
-    features: tuple[str, ...] = ()  # optional parts of the protocol: see grid/protocol/features.py
+    """The invite key's signature over a joining machine's permanent key and Noise static key."""
+    started_s: float = 0.0  # The Unix time at which the sender's process started.
+    features: tuple[str, ...] = ()
+    """The optional protocol features that the sender supports (see `grid.protocol.features`)."""
 
     @property
     def id(self) -> PeerId:
@@ -57,30 +68,36 @@ class Hello(codec.Struct, frozen=True):
 
 
 class Verdict(codec.Struct, frozen=True):
-    """The responder's first record: whether the connection stands. code is a `Code`."""
+    """The responder's decision to accept or refuse a connection. `code` is a value of `Code`."""
 
     code: str
     text: str = ""
-    chain: Chain = ()  # to a joiner
-    addresses: tuple[str, ...] = ()  # to a joiner: "host:port" of members it can dial
-    statements: bytes = b""  # a page of the roster: to a joiner, and as evidence to who was revoked
-    proof: bytes = b""  # to a twin: the other process's signature over this one's
+    chain: Chain = ()
+    """The new certificate chain of a machine that has just joined."""
+    addresses: tuple[str, ...] = ()
+    """The "host:port" addresses of some members, for a machine that has just joined."""
+    statements: bytes = b""
+    """Signed statements about membership (see `dht.core.roster`). They inform a new member about
+    the others, or prove to a revoked peer that it was revoked.
+    """
+    proof: bytes = b""
+    """A signature that proves, for `Code.TWIN`, that another process holds the initiator's key."""
 
 
 class Code:
-    """Codes of a verdict; an admission that failed has the code of the handler's RemoteError."""
+    """The values of `Verdict.code`. A failed join can also have the code of a `RemoteError`."""
 
     OK: Final = "ok"
-    DUPLICATE: Final = "duplicate"  # our own dial to you goes on: use that connection
-    REFUSED: Final = "refused"  # your certificate does not do
-    FULL: Final = "full"  # try again later
-    # another process, at the address in `text`, has your identity and keeps it
+    DUPLICATE: Final = "duplicate"  # Both sides dialled, and the responder's connection wins.
+    REFUSED: Final = "refused"  # The certificate, invite or purpose is not acceptable.
+    FULL: Final = "full"  # The responder is overloaded, so the initiator should retry later.
+    # An older process has the initiator's key. The verdict's `text` gives its address.
     TWIN: Final = "twin"
 
 
 @dataclass(frozen=True)
 class HelloInfo:
-    """What a peer tells about itself besides its proof; asked for at each handshake."""
+    """The descriptive fields of this peer's `Hello`, which are fetched for each handshake."""
 
     address: str = ""
     name: str = ""
@@ -91,28 +108,28 @@ class HelloInfo:
 
 @dataclass
 class Credentials:
-    """What one process needs for all its handshakes.
+    """The keys and callbacks that one process uses in all its handshakes.
 
-    The Noise static key is made here and never stored: it lives as long as the process.
-    `entropy(n)` gives n secret random bytes; only a simulation passes anything but os.urandom.
+    The Noise static key is generated here and never stored, so it lasts as long as the process.
+    `entropy(n)` returns n secret random bytes, and only simulations replace `os.urandom`.
     """
 
     grid: bytes
     identity: Identity
     chain: Callable[[], Chain]
-    check: Callable[[Chain], Certificate]  # raises MembershipError
+    check: Callable[[Chain], Certificate]  # Verifies a chain, or raises MembershipError.
     describe: Callable[[], HelloInfo] = HelloInfo
     entropy: Callable[[int], bytes] = os.urandom
     started_s: float = 0.0
     claim: Claim | None = None
     statements_for: Callable[[Chain], bytes] = field(default=lambda chain: b"")
-    """Returns `Verdict.statements` for the holder of a chain."""
+    """A function that returns the `Verdict.statements` to send to the holder of a chain."""
     refused_with: Callable[[bytes], object] = field(default=lambda statements: None)
-    """Is given the statements that come with a refusal."""
+    """A function that receives the `Verdict.statements` when another peer refuses this one."""
     static: bytes = field(init=False, repr=False)
     static_public: bytes = field(init=False)
     signature: bytes = field(init=False, repr=False)
-    """Over the static key: it tells this process from others with the same identity."""
+    """The signature over the static key. It distinguishes processes that share a permanent key."""
 
     def __post_init__(self) -> None:
         self.static = self.entropy(noise.KEY_BYTES)
@@ -120,7 +137,7 @@ class Credentials:
         self.signature = self.identity.sign(STATIC_DOMAIN, self.static_public)
 
     def hello(self, purpose: str, invite: Identity | None = None) -> bytes:
-        """Return our own hello, encoded; a joiner's, with an invite, tells nothing else."""
+        """Return this side's encoded hello. With `invite`, it has no chain and no description."""
         if invite is not None:
             proof = invite.sign(JOIN_DOMAIN, self.identity.public + self.static_public)
             hello = Hello(
@@ -149,12 +166,13 @@ class Credentials:
         data = codec.encode(hello)
         if len(data) > HELLO_BYTES_MAX:
             raise HandshakeError(
-                f"this peer's own hello has {len(data)} bytes: at most {HELLO_BYTES_MAX} are allowed"
+                f"this peer's own hello has {len(data)} bytes: "
+                f"at most {HELLO_BYTES_MAX} are allowed"
             )
         return data
 
     def read(self, payload: bytes, remote_static: bytes) -> Hello:
-        """Decode a hello and check that its sender holds the key it names."""
+        """Decode a hello and verify its signatures over `remote_static`. Raises HandshakeError."""
         if len(payload) > HELLO_BYTES_MAX:
             raise HandshakeError("the other end's hello is too long")
         try:
@@ -171,7 +189,7 @@ class Credentials:
         return hello
 
     def check_member(self, hello: Hello) -> Certificate:
-        """The sender's certificate. Raises NotAMember when it has none that holds."""
+        """Return the certificate of the hello's sender. Raises NotAMember if it is not valid."""
         try:
             certificate = self.check(hello.chain)
         except MembershipError as error:

@@ -1,8 +1,12 @@
-"""Getting into a grid with an invite: its addresses in turn, until one member admits us.
+"""The joining machine's side of `grid join`: exchanging an invite for a certificate.
 
-The joiner checks each member's chain against the grid named by the invite before it shows anything;
-it shows its key, its name and a proof that it holds the invite's key, and believes the chain it
-gets only after checking it. Expiry is judged last: the extensions come with the answer.
+An invite names the grid and the addresses of a few members. The machine tries the addresses in turn
+until a member admits it. It first verifies the member's certificate chain against the grid's id.
+Only then does it send its own key, its name and a proof that it has the invite. It also verifies
+the chain that it gets back.
+
+A certificate can be extended by a separate signed statement, and those statements arrive only with
+the member's answer. Expiry is therefore ignored during the handshake and checked at the end.
 """
 
 from __future__ import annotations
@@ -34,7 +38,10 @@ from grid.transport.hello import JOIN, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 
 FINAL_CODES = ("expired", "used", "withdrawn")
-"""Refusals that hold for every member. `unknown` does not: another may hold the invite's grant."""
+"""The refusals that every member would repeat, so that trying another address is pointless.
+
+"unknown" is not among them, because another member may know the invite.
+"""
 
 
 async def join(
@@ -47,10 +54,14 @@ async def join(
     keep: Callable[[Roster], None] = lambda roster: None,
     entropy: Callable[[int], bytes] = os.urandom,
 ) -> tuple[Membership, list[Address]]:
-    """Our membership and addresses of members, that which admitted us first. Raises JoinError.
+    """Join the grid with `invite`, under the machine name `name`. Raises JoinError.
 
-    now_s: unix time. Each address may take CONNECT_S to open and ADMIT_S to answer.
-    name: this machine's. keep: is given what the admitting member has told of the others.
+    Return the new membership and some members' addresses, starting with the member that admitted
+    this machine. `now_s` is the Unix time. On success, `keep` is called with the statements about
+    the grid's membership that the member sent.
+
+    Each address can take up to `CONNECT_S` to connect, `HANDSHAKE_S` for the handshake and
+    `ADMIT_S` to answer. Overloaded members are retried for up to `JOIN_AGAIN_S`.
     """
     if invite.expires_s <= now_s:
         raise JoinError(
@@ -120,19 +131,24 @@ def _accept(
         membership = Membership(invite.grid, identity, verdict.chain, roster.amendments)
     except (MembershipError, CodecError) as error:
         raise Refused(Code.REFUSED, f"it gave a certificate that does not hold: {error}") from error
-    told = [
+    others = [
         found
         for found in map(parse_address, verdict.addresses)
         if found and found[0] not in UNSPECIFIED
     ]
-    return membership, list(dict.fromkeys([address, *told]))
+    return membership, list(dict.fromkeys([address, *others]))
 
 
 def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
-    """The most telling of the failures: a member's own words before a wrong grid before silence."""
+    """Return a JoinError for the most informative failure.
+
+    A member's explicit refusal comes first, then a version mismatch, a wrong grid, any other failed
+    handshake, and finally a lack of any answer.
+    """
     places = ", ".join(format_address(address) for address, _ in errors)
     if any(isinstance(error, VersionMismatch) for _, error in errors):
-        # The members that we can talk to can't have heard of an invite that another release made.
+        # An invite from a member of an incompatible release is unknown to the compatible members.
+        # Their refusals would hide the real cause, which is the version mismatch.
         errors = [
             (address, error)
             for address, error in errors
@@ -151,7 +167,8 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
                 if isinstance(error, WrongGrid):
                     return JoinError(
                         code,
-                        f"the peer at {format_address(address)} belongs to another grid: ask for a new invite",
+                        f"the peer at {format_address(address)} belongs to another grid: "
+                        "ask for a new invite",
                     )
                 if isinstance(error, VersionMismatch):
                     age = "an older" if error.theirs < error.ours else "a newer"
@@ -162,5 +179,6 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
                 )
     return JoinError(
         "unreachable",
-        f"no peer of the grid answers at {places}: check that it runs and that its port can be reached",
+        f"no peer of the grid answers at {places}: "
+        "check that it runs and that its port can be reached",
     )

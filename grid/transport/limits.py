@@ -1,100 +1,143 @@
-"""Every bound of the transport, each with its reason. Times are in seconds of trio's clock."""
+"""The timeouts and size limits of connections between peers. Times are in seconds.
+
+A blob is a stored file that is identified by its hash. Peers transfer blobs over separate
+connections.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 PROTOCOL_VERSION: Final = 2
-"""In the clear preamble and the handshake's prologue; other versions get a clear error."""
+"""The version that a handshake starts with. It is sent unencrypted, so that peers of different
+versions can report the mismatch, and the handshake authenticates it.
+"""
 
 CONNECT_S: Final = 5.0
-"""To open one TCP connection: three SYNs (0, 1, 3 s) on a lossy link."""
+"""The timeout for opening a TCP connection. It allows three SYN packets, at 0, 1 and 3 s."""
 HANDSHAKE_S: Final = 5.0
-"""Preamble to verdict. An honest one takes two round trips; a half-open one is cut off here."""
+"""The timeout for a handshake, which normally takes two round trips."""
 DRAIN_S: Final = 1.0
 DRAIN_READS_MAX: Final = 4
-"""How long we read from a peer of another version, so that ours reaches it before a reset."""
+"""After a version mismatch, we read at most this often and for `DRAIN_S` before closing. Closing at
+once could reset the connection before the other side has read our version.
+"""
 ADMIT_S: Final = 15.0
-"""How long a joiner waits for its chain: the member may look the invite up in the DHT."""
+"""The time that a joining machine waits for its certificate. The member that admits it may first
+have to look up the invite in the DHT.
+"""
 HELLO_BYTES_MAX: Final = 32 << 10
-"""A chain of 32 certificates takes about 6 KB."""
+"""The size limit of a peer's handshake payload. A chain of 32 certificates takes about 6 KB."""
 
 MESSAGE_BYTES_MAX: Final = (1 << 20) + (64 << 10)
-"""An inline page is at most 1 MiB; the rest is its envelope. Larger things are blobs."""
+"""The size limit of a message: 1 MiB of data plus its other fields. Larger data is sent as a
+blob.
+"""
 RECORD_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 1024
-"""Plaintext of one AEAD record. Noise's 65,535 would cost sixteen times the calls."""
+"""The most plaintext in one encrypted record. Noise's own limit of 65,535 bytes would take 16 times
+as many calls to the cipher.
+"""
 WRITE_BYTES_TARGET: Final = 64 << 10
-"""Small frames are joined up to here into one write."""
+"""Small frames are combined into one write until they reach this size."""
 REKEY_RECORDS: Final = 1 << 16
-"""At most 64 GiB under one AES-GCM key, far below the bound of 2**38 bytes."""
+"""The number of records after which the key changes. One AES-GCM key then encrypts at most about 68
+GiB, well below the safe limit of 2**38 bytes.
+"""
 RECEIVE_BYTES: Final = 64 << 10
-"""One read takes many small records."""
+"""The size of a read from the socket, which is large enough for many small records."""
 
 KEEPALIVE_S: Final = 2.0
-"""A link that has nothing to send for so long sends a ping."""
+"""A connection that has had nothing to send for this long sends a ping."""
 DEAD_S: Final = 6.0
-"""No byte for so long, two pings lost, while we were ready to read."""
+"""A connection is dead if a read gets no byte for this long, which means that two pings are
+missing.
+"""
 CLOSE_S: Final = 2.0
-"""For the other end to see our goodbye, and for a queue to drain before it."""
+"""The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
-"""For a peer to show that it lives when another process comes with its identity. One that was
-restarted after a power cut waits so long if its old connection still seems to stand."""
+"""The time that a connected peer has to prove that it is alive when another process connects with
+the same key. A peer that restarts after a power cut is delayed this long if its old connection
+still looks open.
+"""
 IDLE_S: Final = 300.0
-"""A link that carried nothing but pings for so long is closed, unless either end keeps it."""
+"""A connection that has carried only pings for this long is closed, unless one side has asked to
+keep it (`Mesh.keep`).
+"""
 HOUSEKEEPING_S: Final = 10.0
-"""How often idle links and expired certificates are looked for."""
+"""The interval between checks for idle connections and expired certificates."""
 
 QUEUE_BYTES_MAX: Final = 4 << 20
-"""What waits to be sent over one connection: beyond it `send` waits and `post` returns False. And
-what came over it and our handler has not taken: beyond it we stop reading."""
-UNTOLD_MAX: Final = 8
-"""Connections of one peer of whose end the handler has not heard yet; further ones are refused."""
+"""The size limit of each of a connection's two queues.
+
+When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False. When the incoming
+queue is full, the connection stops reading.
+"""
+UNREPORTED_LINKS_MAX: Final = 8
+"""The most connections of one peer whose end has not yet been reported to the daemon's handler.
+Further connections are refused.
+"""
 REQUESTS_RUNNING_MAX: Final = 64
-"""Requests of one peer that are handled at the same time."""
+"""The most requests from one peer that are handled concurrently."""
 REQUESTS_WAITING_MAX: Final = 512
-"""Requests of one peer known at all; further ones are answered `busy` at once."""
+"""The most running and waiting requests from one peer. Further requests get the error "busy"."""
 REQUESTS_BYTES_MAX: Final = 32 << 20
-"""The same for their sizes together."""
+"""The limit on the total size of one peer's running and waiting requests."""
 
 CONNECTIONS_MAX: Final = 2048
-"""At the same time, those for blobs included; above it the longest idle one goes."""
+"""The most open connections, including those for blobs. At the limit, a new incoming connection
+replaces the longest idle one, or is refused if none is idle.
+"""
 HALF_OPEN_MAX: Final = 512
-"""Handshakes under way that others began; above it the oldest of the source with most is cut off.
-An honest one lasts milliseconds, but all who hear of a job dial its leader within a few."""
+"""The most incoming handshakes in progress.
+
+At the limit, the oldest handshake of the host that has the most is aborted. A handshake takes only
+milliseconds, but all peers that learn of a new job connect to its leader at nearly the same time.
+"""
 HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
-"""A second, and at once, of callers who turn out not to be members: the last of HALF_OPEN_MAX is in
-time.
+"""The rate per second and the burst size for one host's handshakes that do not prove membership. At
+this rate, `HALF_OPEN_MAX` waiting handshakes all start before they time out.
 """
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
-"""The same for all sources together: about a quarter of a core."""
+"""The rate per second and the burst size for non-members' handshakes from all hosts together. They
+cost about a quarter of a core.
+"""
 OPENING_BYTES: Final = 1_200
-"""A caller's first message is padded by so much: room for an answer with a few certificates."""
+"""The padding in a handshake's first message. The answer may not be longer than that message, and
+this size allows an answer with a few certificates.
+"""
 JOINS_MAX: Final = 128
-"""Admissions under way. Far more than may wait for the lookup of an invite that isn't known
-here.
+"""The most machines that are being admitted concurrently. It is far above the number that may wait
+for the lookup of an unknown invite, so those cannot block the others.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25
-"""For how long, and how often, a joiner calls again at peers that are too busy."""
+"""A joining machine retries an overloaded peer after this pause, for up to `JOIN_AGAIN_S`."""
 BLOB_LINKS_MAX: Final = 4
-"""Connections for blobs with one peer: one from each end, and those of before a restart."""
+"""The most blob connections with one peer: one opened by each side, and two from before a
+restart.
+"""
 ADDRESSES_KNOWN_MAX: Final = 32
-"""Peers not connected whose last good address is remembered, least recently used out first: those
-likely to be dialled again. Any other's is a lookup away."""
+"""The most disconnected peers whose addresses are remembered. The least recently used are dropped,
+and their addresses can be looked up in the DHT again.
+"""
 
 KEEP_S: Final = 0.5
-"""How often it is seen to that the peers that are to stay connected are."""
+"""The interval between checks that the peers passed to `Mesh.keep` are still connected."""
 REDIAL_S_MIN: Final = 0.1
 REDIAL_S_MAX: Final = 15.0
-"""Pause before a peer that could not be reached is dialled again: doubled from the one to the
-other, with jitter.
+"""The longest pause before an unreachable peer is dialled again. The pause is `REDIAL_S_MIN`
+doubled for each failure, with random jitter.
 """
 
 BLOB_CHUNK_BYTES: Final = 1 << 20
-"""One read request and its answer: one record, one BLAKE3 chunk group of the blob store."""
+"""The most bytes of a blob in one request. It fits one record and equals the blob store's unit of
+verification, a BLAKE3 chunk group.
+"""
 BLOB_READS_MAX: Final = 16
-"""Reads of one peer's blobs that wait for their answer: 16 MiB of memory."""
+"""The most blob requests in flight to one peer. Their answers take up to 16 MiB of memory."""
 BLOB_SERVED_AT_ONCE: Final = 3
-"""Reads of one peer that are worked on: the disk reads one while others are encrypted and sent."""
+"""The most blob requests from one peer that are served concurrently, so that reading from disk
+overlaps with encrypting and sending.
+"""
 BLOB_READ_S: Final = 30.0
-"""One chunk that takes longer comes from a disk (or a peer) that is better given up."""
+"""The timeout for one chunk of a blob. A slower peer is treated as unreachable."""

@@ -1,12 +1,14 @@
-"""One connection at work: messages, requests and their answers, both ways.
+"""A link, which multiplexes messages, requests and answers over one encrypted connection.
 
-What is written at once are a record with the frames' headers (kind and number) and one with the
-payload of each. Rules this file keeps:
+`grid.transport.mesh` creates and owns a `Link` for each connection. Both sides send frames
+(`grid.transport.frames`) in batches. A batch is one encrypted record with the kind and id of every
+frame, followed by one record for each frame's payload.
 
-- everything of a link ends together: writer, reader, the answers under way. What is queued then is
-  lost, unless the link was finished: both ends say all they have before they close;
-- silence counts against the other end only while we wait for its bytes, never while our own handler
-  is slow.
+- A link's reader, writer and running request handlers all stop together.
+- Queued frames are lost when a link breaks or `end` is called. With `finish`, both sides first send
+  what they have queued.
+- The timeout for a silent peer runs only while this side is waiting to read. A slow local handler
+  therefore never makes the other peer look dead.
 """
 
 from __future__ import annotations
@@ -46,64 +48,79 @@ from grid.transport.noise import Buffer
 
 _HEADER: Final = struct.Struct(">BI")
 Answer: TypeAlias = Callable[[int, bytes], Awaitable[Buffer]]
-"""(kind, message) → the answer. Raises nothing but RemoteError."""
+"""A function that takes a request's kind and payload and returns the answer. It may raise only
+RemoteError.
+"""
 
 
-class _Question:
-    """A request that waits for its answer."""
+class _PendingRequest:
+    """An outgoing request that is waiting for its answer."""
 
     def __init__(self) -> None:
         self.done = trio.Event()
         self.answer: Frame | None = None
-        """None when it is done: the connection has ended."""
+        """The answer. If it is still None after `done` is set, the connection has ended."""
 
 
 class Link:
-    """Runs one SecureChannel. Any task of its thread may call `end` at any time."""
+    """The traffic on one `SecureChannel`. Any task in the same thread may call `end` at any
+    time.
+    """
 
     def __init__(
         self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None
     ) -> None:
-        """at_once: requests answered at the same time. first: a record to send before all frames (a
-        responder's verdict).
+        """Create a link that answers up to `at_once` requests concurrently by calling `answer`.
+
+        `first` is a record to send before any frame. The accepting side uses it for the last
+        message of the handshake.
         """
         self.channel = channel
         self.outbox = FrameQueue()
         self.inbox = FrameQueue()
-        """Messages; whoever does not take them stops us from reading."""
+        """The received messages. The link stops reading while this queue is full."""
         self.known = trio.Event()
-        """Set by the owner once its handler knows of this connection: it gets no request before."""
+        """The owner sets this event after announcing the connection to its handler. Incoming
+        requests wait until then.
+        """
         self.began = trio.current_time()
         self.last_used = self.began
-        """When a frame other than a ping went either way."""
+        """The time at which a frame other than a ping was last sent or received."""
         self.kept: Callable[[], bool] = lambda: False
-        """Whether this end dials again when the connection breaks. Set by the owner."""
+        """A function, set by the owner, that returns whether this side wants a permanent
+        connection.
+        """
         self.kept_there = False
-        """The same of the other end, as its last ping said."""
+        """True if the other side's last ping said that it wants a permanent connection."""
         self.finishing = False
-        """A goodbye is queued or sent: what is asked now gets no answer on this link."""
+        """True once a `BYE` frame has been queued. New requests on this link will not be
+        answered.
+        """
         self.ended = trio.Event()
         self.why = ""
-        """Why it ended, or is about to."""
+        """The reason for which the link has ended or is ending."""
         self.meter: Meter | None = None
-        """Measures how fast the connection takes what is written to it. Set by the owner."""
+        """An optional meter, set by the owner, that measures the speed of this link's writes."""
         self._answer = answer
-        self._places = trio.Semaphore(at_once)
+        self._handler_slots = trio.Semaphore(at_once)
         self._first = first
         self._numbers = count(1)
-        self._asked: dict[int, _Question] = {}
+        self._asked: dict[int, _PendingRequest] = {}
         self._answering: dict[int, trio.CancelScope] = {}
         self._answering_bytes = 0
         self._scope = trio.CancelScope()
         self._nursery: trio.Nursery
 
     def end(self, why: str) -> None:
-        """Stop at once."""
+        """Stop the link immediately and discard the frames that have not been sent."""
         self.why = self.why or why
         self._scope.cancel()
 
     def finish(self, why: str) -> None:
-        """Send what is queued and a goodbye; read on until the other end closes, or CLOSE_S."""
+        """Start closing gracefully: send the queued frames and a `BYE` frame.
+
+        The link keeps reading until the other side closes too, or for `CLOSE_S` after the `BYE`.
+        """
         if not self.finishing:
             self.finishing = True
             self.why = self.why or why
@@ -111,12 +128,12 @@ class Link:
 
     @property
     def quiet(self) -> bool:
-        """Nothing is queued, asked or answered, and neither end keeps the connection."""
+        """True if the link has no work in progress and neither side wants it to be permanent."""
         busy = self._asked or self._answering or self.outbox
         return not (busy or self.kept() or self.kept_there or self.finishing)
 
     async def run(self) -> None:
-        """Serve until either end stops; then the connection is closed."""
+        """Send and receive until either side stops, and then close the connection."""
         try:
             with self._scope:
                 async with trio.open_nursery() as self._nursery:
@@ -125,37 +142,42 @@ class Link:
         finally:
             self.end("this peer stops")
             self.outbox.close(PeerUnreachable(self.channel.peer, self.why))
-            for question in self._asked.values():
-                question.done.set()
+            for pending in self._asked.values():
+                pending.done.set()
             await self.channel.aclose()
 
-    def let_go(self) -> None:
-        """Wake those who wait for the end or the next message. For the owner, when it has forgotten
-        this link.
+    def wake_waiters(self) -> None:
+        """Wake the tasks that wait for a message or for the link's end.
+
+        The owner calls this method after it has dropped the link, so that those tasks cannot pick
+        it again.
         """
         self.inbox.close(PeerUnreachable(self.channel.peer, self.why))
         self.ended.set()
 
     def ping(self) -> None:
-        """Give a sign of life, and say whether this end keeps the connection."""
+        """Queue a ping, which also says whether this side wants a permanent connection."""
         self.outbox.force(Frame(PING, int(self.kept()), b""))
 
     async def request(self, message: Buffer, kind: int = REQUEST) -> bytes:
-        """Return the other end's answer. Raises PeerUnreachable, RemoteError."""
+        """Send a request and return its answer. Raises PeerUnreachable or RemoteError.
+
+        If the call is cancelled, the other side is asked to cancel its handler.
+        """
         number = next(self._numbers) & 0xFFFFFFFF
-        question = self._asked[number] = _Question()
+        pending = self._asked[number] = _PendingRequest()
         try:
             await self.outbox.put(Frame(kind, number, message))
-            await question.done.wait()
+            await pending.done.wait()
         finally:
             del self._asked[number]
-            if not question.done.is_set():
+            if not pending.done.is_set():
                 self.outbox.offer(Frame(CANCEL, number, b""))
-        if question.answer is None:
+        if pending.answer is None:
             raise PeerUnreachable(self.channel.peer, self.why)
-        if question.answer.kind == ERROR:
-            raise _remote_error(question.answer.payload)
-        return bytes(question.answer.payload)
+        if pending.answer.kind == ERROR:
+            raise _remote_error(pending.answer.payload)
+        return bytes(pending.answer.payload)
 
     async def _write(self) -> None:
         try:
@@ -163,6 +185,7 @@ class Link:
                 await self.channel.send(self._first)
             frames: list[Frame] = []
             while not any(frame.kind == BYE for frame in frames):
+                # This ping is sent if no frame is queued within KEEPALIVE_S.
                 frames = [Frame(PING, int(self.kept()), b"")]
                 with trio.move_on_after(KEEPALIVE_S):
                     frames = await self.outbox.take()
@@ -214,7 +237,7 @@ class Link:
                     _error(number, "busy", "the peer has too many requests: try again later")
                 )
         elif kind in (REPLY, ERROR):
-            if number in self._asked:  # else whoever asked has given up
+            if number in self._asked:  # Otherwise the request has been cancelled.
                 self._asked[number].answer = frame
                 self._asked[number].done.set()
         elif kind == CANCEL:
@@ -232,7 +255,7 @@ class Link:
             with scope:
                 if not self.known.is_set():
                     await self.known.wait()
-                async with self._places:
+                async with self._handler_slots:
                     try:
                         reply = Frame(
                             REPLY, frame.id, await self._answer(frame.kind, bytes(frame.payload))

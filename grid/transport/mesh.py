@@ -1,14 +1,17 @@
-"""The mesh: this peer's connections to all others, by peer id.
+"""The mesh, which manages the daemon's TCP connections to all other peers.
 
-One control connection per pair of peers carries messages and requests both ways; blobs have another
-one, so that no heartbeat waits behind megabytes. Rules:
+Callers address a peer by its id, and the mesh opens, reuses and closes connections for them.
+Incoming traffic goes to a `MeshHandler`. Each pair of peers has one control connection, which
+carries messages and requests in both directions. Blobs (stored files, identified by their hashes)
+use a separate connection, so that a heartbeat never waits behind megabytes of data.
 
-- `send`, `request` and `read_blob` dial when needed, once per peer at a time for all who wait;
-- messages of one peer are handled in order, one at a time, between its `on_up` and `on_down`;
-  requests run beside them. A slow handler holds back that peer only;
-- a connection that breaks loses what was queued and in flight: delivery is at most once;
-- of two living processes with one identity (a copied disk) the older one is kept;
-- whatever another peer does, and whatever its handler fails on, costs at most its own connection.
+- `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
+- A peer's messages are handled in order, one at a time, between the handler's `on_up` and
+  `on_down`. Its requests are handled concurrently. A slow handler delays only that peer.
+- Delivery is at most once. A connection that breaks loses its queued and in-flight messages.
+- If two running processes have the same key, for example because a disk was cloned, the older
+  process keeps its connection (see `grid.transport.twins`).
+- A misbehaving peer, or an exception while handling its traffic, ends only that peer's connection.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ from grid.transport.limits import (
     REDIAL_S_MAX,
     REDIAL_S_MIN,
     REQUESTS_RUNNING_MAX,
-    UNTOLD_MAX,
+    UNREPORTED_LINKS_MAX,
 )
 from grid.transport.link import Link
 from grid.transport.meter import Meter
@@ -62,8 +65,8 @@ from grid.transport.twins import Twins
 
 log = logging.getLogger(__name__)
 
-ADDRESSES_TOLD_MAX: Final = 16
-"""Members' addresses that a joiner gets: it finds the others itself."""
+JOINER_ADDRESSES_MAX: Final = 16
+"""The most addresses of members that a joining machine is given. It finds the rest in the DHT."""
 
 
 async def _nowhere(peer: PeerId) -> Sequence[Address]:
@@ -71,7 +74,7 @@ async def _nowhere(peer: PeerId) -> Sequence[Address]:
 
 
 class Mesh:
-    """Connections of one peer. `run` it in a nursery; it belongs to that thread."""
+    """One peer's connections. Start `run` in a nursery, and use the mesh only from that thread."""
 
     def __init__(
         self,
@@ -85,17 +88,23 @@ class Mesh:
         rng: random.Random | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
-        """locate: where a peer listens, asked when no known address answers. clock: unix time.
+        """Create a mesh that passes incoming traffic to `handler`.
 
-        rng: for jitter. entropy: for keys; only a simulation passes anything but os.urandom.
+        `locate` looks up a peer's addresses when no known address works. `describe` supplies this
+        peer's description for each handshake, and `clock` returns the Unix time. `rng` adds jitter
+        to retries. `entropy` generates keys, and only simulations replace `os.urandom`.
         """
         self.id = membership.identity.id
         self.counters: Counter[str] = Counter()
-        """Failed handshakes by kind, dials, connections, faults of the handler."""
+        """The counts of dials, connections, handler exceptions and each kind of failed
+        handshake.
+        """
         self.on_incompatible: Callable[[PeerId, int], None] = lambda peer, protocol: None
-        """Called when a dial finds that a peer speaks another version of the protocol."""
+        """A callback for a dialled peer that turns out to speak another version of the protocol."""
         self.on_incompatible_caller: Callable[[str, int], None] = lambda host, protocol: None
-        """Called for such a caller. Only its host is known, because the handshake ends at once."""
+        """A callback for an incoming connection with another version of the protocol. Only the host
+        is known, because the handshake ends before the peer identifies itself.
+        """
         self._membership = membership
         self._network = network
         self._service = Service(handler, self.counters, self._lose)
@@ -116,20 +125,23 @@ class Mesh:
         self._dialler = Dialler(network, self.credentials, locate, self._book)
         self._nursery: Overseer | None = None
         self._links: dict[Link, None] = {}
-        """All that run, those for blobs included."""
+        """All running links, including those for blobs."""
 
-    # ---- life ----
+    # ---- running ----
 
     async def run(
         self, listen: Address, *, task_status: trio.TaskStatus[Address] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen and serve until cancelled; started(the actual address). Raises OSError."""
+        """Listen and serve until cancelled. Raises OSError if `listen` cannot be bound.
+
+        The bound address is passed to `task_status.started`.
+        """
         listener = await self._network.listen_stream(listen)
         reception = Reception(
             self.credentials,
             self._service,
-            self._take_in_one,
-            self._addresses_to_tell,
+            self._accept_unless_twin,
+            self._addresses_for_joiner,
             self.counters,
             lambda host, protocol: self.on_incompatible_caller(host, protocol),
         )
@@ -147,7 +159,7 @@ class Mesh:
 
     @property
     def running(self) -> Overseer:
-        """Where this mesh's tasks live. Raises PeerUnreachable before and after `run`."""
+        """The nursery for this mesh's tasks. Raises PeerUnreachable unless `run` is running."""
         if self._nursery is None:
             raise PeerUnreachable(self.id, "its mesh is not running")
         return self._nursery
@@ -178,7 +190,9 @@ class Mesh:
             self._start_dial(remote)
 
     def recheck(self) -> None:
-        """Close connections of peers that are no longer members. Call it after a revocation."""
+        """Close the connections of revoked or expired members. Call this method after a
+        revocation.
+        """
         for link in [
             *self._links,
             *(remote.link for remote in self._remotes.values() if remote.link is not None),
@@ -194,16 +208,14 @@ class Mesh:
         return [remote.id for remote in self._remotes.values() if remote.link is not None]
 
     def neighbours(self) -> list[PeerId]:
-        """Those connected that either end keeps."""
+        """Return the connected peers for which either side has called `keep`."""
         links = {
             remote.id: remote.link for remote in self._remotes.values() if remote.link is not None
         }
         return [peer for peer, link in links.items() if link.kept() or link.kept_there]
 
     def incompatible(self) -> dict[PeerId, int]:
-        """Return the peers whose last dial met another version of the protocol, with that
-        version.
-        """
+        """Return the protocol version of each peer whose last dial failed on a version mismatch."""
         return {
             remote.id: remote.protocol
             for remote in self._remotes.values()
@@ -211,25 +223,29 @@ class Mesh:
         }
 
     def hello(self, peer: PeerId) -> Hello | None:
-        """What the peer said of itself on the present connection; None when there is none."""
+        """Return the description that `peer` sent in its handshake, or None if it is not
+        connected.
+        """
         remote = self._remotes.get(peer)
         return remote.link.channel.hello if remote is not None and remote.link is not None else None
 
     def learn(self, peer: PeerId, addresses: Sequence[Address]) -> None:
-        """Addresses to try first when this peer is dialled next."""
+        """Remember `addresses` as the first to try when `peer` is next dialled."""
         self._book.learn(peer, addresses)
 
-    def _addresses_to_tell(self) -> list[str]:
-        """Ours and some members', for a joiner."""
+    def _addresses_for_joiner(self) -> list[str]:
+        """Return the addresses of this peer and of some connected members, for a joining
+        machine.
+        """
         known = [self._book.get(peer)[:1] for peer in self.connected()]
-        told = [
+        addresses = [
             self.credentials.describe().address,
             *(format_address(a) for found in known for a in found),
         ]
-        return [address for address in dict.fromkeys(told) if address][:ADDRESSES_TOLD_MAX]
+        return [address for address in dict.fromkeys(addresses) if address][:JOINER_ADDRESSES_MAX]
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
-        """Return once there is a connection. Raises PeerUnreachable."""
+        """Connect to `peer` unless it is already connected. Raises PeerUnreachable."""
         remote = self._remote(peer)
         if remote.link is None:
             dial = remote.dial or self._start_dial(remote, addresses)
@@ -238,11 +254,11 @@ class Mesh:
                 raise PeerUnreachable(peer, dial.error)
 
     def keep(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
-        """Stay connected to this peer until `unkeep`, dialling again when need be."""
+        """Stay connected to `peer`, and reconnect after any break, until `unkeep` is called."""
         self._book.learn(peer, addresses)
         remote = self._remote(peer)
-        told, remote.wanted = remote.wanted, True
-        if remote.link is not None and not told:
+        was_wanted, remote.wanted = remote.wanted, True
+        if remote.link is not None and not was_wanted:
             remote.link.ping()
         self._dial_kept(remote)
 
@@ -250,7 +266,7 @@ class Mesh:
         self._remote(peer).wanted = False
 
     async def close(self, peer: PeerId) -> None:
-        """Send what is queued, say goodbye, close."""
+        """Send the messages that are queued for `peer`, and then close its control connection."""
         self.unkeep(peer)
         link = self._remote(peer).link
         if link is not None:
@@ -267,24 +283,31 @@ class Mesh:
             remote = self._remotes[peer] = Remote(peer)
         return remote
 
-    async def _take_in_one(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """As `_take_in`, but the younger of two living processes with one identity is turned
-        away.
+    async def _accept_unless_twin(
+        self, channel: SecureChannel, address: Address, began: float
+    ) -> Verdict:
+        """Decide on an incoming connection with `_accept`, after checking for a cloned machine.
+
+        If two running processes have the same key, the one that started later is refused.
         """
         if channel.peer == self.id:
-            self.twins.face(channel.hello)
+            self.twins.compare_with_self(channel.hello)
             return Verdict(Code.REFUSED, "the peer called itself, or a copy of its machine")
         link = self._remote(channel.peer).link
         if link is not None and (verdict := await self.twins.separate(link, channel.hello)):
             return verdict
-        return self._take_in(channel, address, began)
+        return self._accept(channel, address, began)
 
-    def _take_in(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """Decide on a member's connection from `address`; adopt it if the verdict is OK. No wait.
+    def _accept(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
+        """Decide on a member's incoming connection from `address`, and adopt it if it is accepted.
 
-        Of two simultaneous dials that of the lower id wins: it refuses the other one once its own
-        gets through. began: when this one came. If that was before our own got through, the other
-        end has given it up, and taking it in would break the connection that stands.
+        If two peers dial each other at the same time, the connection that the lower id opened wins.
+        The peer with the lower id therefore refuses the incoming connection once its own dial has
+        authenticated the other side.
+
+        `began` is the time at which the incoming connection arrived. If that was before our own
+        dial completed, the other side has already abandoned it, and adopting it would replace a
+        working connection with a dead one.
         """
         remote = self._remote(channel.peer)
         self._book.learn_from(channel.hello, address, dialled=False)
@@ -297,7 +320,7 @@ class Mesh:
             return Verdict(
                 Code.DUPLICATE, "the peer's own dial to this one has succeeded, or is about to"
             )
-        if len(remote.untold) >= UNTOLD_MAX or (
+        if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
             (for_blobs or link is None) and not self._make_room()
         ):
             return Verdict(Code.FULL, "the peer has too many connections: try again later")
@@ -320,12 +343,12 @@ class Mesh:
         return True
 
     def _unused(self, silent_s: float) -> list[Link]:
-        """Return connections that nobody needs and that carried only pings for so long."""
+        """Return the unneeded connections that have carried only pings for `silent_s` seconds."""
         until = trio.current_time() - silent_s
         return [link for link in self._links if link.quiet and link.last_used < until]
 
     def _adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
-        """Make this the peer's connection."""
+        """Make `channel` the control connection to `remote`, replacing any previous one."""
         if remote.link is not None:
             self._lose(remote, remote.link, "replaced by a newer connection")
         if remote.dial is not None and not channel.initiator:
@@ -333,13 +356,13 @@ class Mesh:
         link = Link(channel, partial(self._answer, remote), REQUESTS_RUNNING_MAX, first)
         link.kept = lambda: remote.wanted
         remote.link, remote.failures, remote.protocol = link, 0, None
-        remote.untold.append(link)
+        remote.unreported_links.append(link)
         self.counters["connections"] += 1
         if remote.wanted:
             link.ping()
         self.running.start_soon(self._run_link, remote, link)
-        if len(remote.untold) == 1:
-            self.running.start_soon(self._service.tell, remote)
+        if len(remote.unreported_links) == 1:
+            self.running.start_soon(self._service.dispatch, remote)
         remote.up.unpark_all()
 
     async def _run_link(self, remote: Remote, link: Link) -> None:
@@ -351,10 +374,10 @@ class Mesh:
             del self._links[link]
             remote.remove_blob_link(link)
             self._lose(remote, link, "")
-            link.let_go()
+            link.wake_waiters()
 
     def _lose(self, remote: Remote, link: Link, why: str) -> None:
-        """The link is to end, or has."""
+        """End `link` if it is still running, and stop using it as the control connection."""
         link.end(why)
         if remote.link is link:
             log.debug("connection to %s: %s", remote.id.hex()[:10], link.why)
@@ -362,7 +385,7 @@ class Mesh:
 
     async def _answer(self, remote: Remote, kind: int, message: bytes) -> bytes:
         if kind == TWIN:
-            return self.twins.hear(remote, message)
+            return self.twins.answer_report(remote, message)
         if kind != DIAL_ME:
             return await self._service.answer(remote.id, message)
         try:
@@ -372,12 +395,19 @@ class Mesh:
         return b""
 
     async def look_for_twin(self, address: Address) -> None:
-        """Find out whether a copy of this machine is at this address."""
+        """Check whether another process with this peer's key listens at `address`.
+
+        The result is recorded in `self.twins`.
+        """
         with suppress(OSError, HandshakeError):
-            await (await self._dialler.open(address, PEER, self.id, self.twins.face)).aclose()
+            await (
+                await self._dialler.open(address, PEER, self.id, self.twins.compare_with_self)
+            ).aclose()
 
     async def knock(self, address: Address) -> None:
-        """Let the member at this address show that this peer was revoked, if it was."""
+        """Connect to the member at `address` only to get proof of this peer's revocation, if
+        any.
+        """
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, KNOCK)).aclose()
 
@@ -393,14 +423,14 @@ class Mesh:
         why, protocol = "this peer failed to dial", None
         self.counters["dials"] += 1
         try:
-            with dial.scope:  # cancelled when the peer's own dial succeeds
+            with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.
                 self._adopt(
                     remote, await self._dialler.reach(remote.id, PEER, addresses, dial.prove)
                 )
         except Refused as refused:
             why = refused.text
             if refused.code == Code.TWIN:
-                self.twins.turned_away(refused.proof)
+                self.twins.check_refusal(refused.proof)
             if refused.code == Code.DUPLICATE and remote.link is None:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()
@@ -424,15 +454,17 @@ class Mesh:
     # ---- messages ----
 
     async def send(self, peer: PeerId, message: bytes) -> None:
-        """Queue a message, dialling when needed, waiting while the queue is full.
+        """Queue a message for `peer`, connecting if necessary and waiting while the queue is full.
 
-        Raises PeerUnreachable. On return the message is queued, not delivered.
+        A return does not mean that the message was delivered. Raises PeerUnreachable.
         """
         link = await self._reach(peer, message)
         await link.outbox.put(Frame(MESSAGE, 0, message))
 
     def post(self, peer: PeerId, message: bytes) -> bool:
-        """Queue a message without waiting. Returns False if not connected or the queue is full."""
+        """Queue a message without waiting. Return False if `peer` is not connected or its queue is
+        full.
+        """
         check_size(message)
         remote = self._remotes.get(peer)
         link = remote.link if remote is not None else None
@@ -443,7 +475,10 @@ class Mesh:
         )
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
-        """The peer's answer. Raises PeerUnreachable, RemoteError, trio.TooSlowError."""
+        """Send a request to `peer` and return its answer.
+
+        Raises PeerUnreachable, RemoteError, or trio.TooSlowError after `timeout_s`.
+        """
         with trio.fail_after(timeout_s):
             return await (await self._reach(peer, message)).request(message)
 
@@ -464,7 +499,10 @@ class Mesh:
     # ---- blobs ----
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> bytes:
-        """Return up to 1 MiB of a blob, unverified. Raises BlobMissing, PeerUnreachable."""
+        """Return `length` bytes (at most 1 MiB) of a blob from `peer`. The caller must verify them.
+
+        Raises BlobMissing or PeerUnreachable.
+        """
         remote = self._remote(peer)
         async with remote.reads:
             link = await self._link_for_blobs(remote)
@@ -478,15 +516,18 @@ class Mesh:
             except RemoteError as error:
                 raise PeerUnreachable(peer, error.text) from error
         if 0 < len(data) < length:
-            # a few milliseconds, on a link that took many
+            # A short answer is compressed. Decompressing blocks the event loop for only a few
+            # milliseconds, far less than the transfer took.
             data = compression.decompress(data, length)
         if len(data) != length:
             raise BlobMissing(peer, blob)
         return data
 
     async def _link_for_blobs(self, remote: Remote) -> Link:
-        """Return the connection for blobs, made if need be by whoever can. Raises
-        PeerUnreachable.
+        """Return the blob connection to `remote`, opening it if necessary. Raises PeerUnreachable.
+
+        If this side cannot connect, it asks the other peer over the control connection to dial
+        back.
         """
         async with remote.blobs_lock:
             if remote.blobs is None or remote.blobs.finishing:

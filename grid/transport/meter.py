@@ -1,4 +1,8 @@
-"""How fast blobs arrive or leave, by those that have. Nothing is sent to find out."""
+"""Estimates the throughput of file transfers between peers by timing the real ones.
+
+The estimate needs no test traffic. The transport uses it to decide whether to compress, for
+example.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +12,15 @@ from typing import Final
 import trio
 
 WINDOW_S: Final = 4.0
-"""Seconds of transfers that count in full; earlier ones count half as much for each further
-window.
+"""The accumulated bytes and time are halved whenever the time exceeds this value, so recent
+transfers weigh more than old ones.
 """
 METERED_BYTES_MIN: Final = 1 << 16
-"""Shorter reads tell of a link's delay, not of how much it carries."""
+"""Smaller transfers are ignored, because their duration reflects latency and not bandwidth."""
 
 
 class Meter:
-    """Bytes per second of all transfers together, while there are any."""
+    """The combined throughput of concurrent transfers. Time without any transfer is not counted."""
 
     def __init__(self) -> None:
         self._under_way = 0
@@ -25,7 +29,7 @@ class Meter:
         self._bytes = 0.0
 
     async def measure(self, read: Callable[[], Awaitable[bytes]], length: int) -> bytes:
-        """Return what a read of `length` bytes brings, and count it."""
+        """Await `read`, which requests `length` bytes, and return its result after timing it."""
         if length < METERED_BYTES_MIN:
             return await read()
         data = b""
@@ -37,12 +41,12 @@ class Meter:
         return data
 
     def begin(self) -> None:
-        """A transfer is under way."""
+        """Record the start of a transfer."""
         self._count()
         self._under_way += 1
 
     def end(self, size: int) -> None:
-        """It has brought so many bytes."""
+        """Record the end of a transfer that moved `size` bytes."""
         self._count()
         self._under_way -= 1
         self._bytes += size
@@ -58,5 +62,5 @@ class Meter:
 
     @property
     def bytes_per_s(self) -> float | None:
-        """None while nothing has arrived."""
+        """The estimated throughput, or None if no bytes have been measured yet."""
         return self._bytes / max(self._busy_s, 1e-6) if self._bytes else None

@@ -1,13 +1,15 @@
-"""The Noise XX handshake (Noise Protocol Framework, revision 34) as a machine without I/O.
+"""The Noise XX handshake (Noise Protocol Framework, revision 34), as a state machine without I/O.
 
-Two ends exchange three messages; afterwards each knows the other's static key and both hold a pair
-of cipher states. Rules this file keeps:
+`grid.transport.channel` uses it to encrypt connections between peers. The two sides exchange three
+messages. After that, each knows the other's static public key and has one cipher for each
+direction. The only supported suite is Noise_XX_25519_AESGCM_SHA256.
 
-- no I/O, no clock and no randomness: private keys, the ephemeral one too, are arguments (fresh for
-  each handshake);
-- a call out of order raises `NoiseError`; after any error the handshake is dead and only raises;
-- names and steps are those of the specification, sections 4 and 5; checked against published
-  vectors. The one suite is Noise_XX_25519_AESGCM_SHA256.
+- The module uses no clock and no randomness. The caller passes in the private keys, including a
+  fresh ephemeral key for each handshake.
+- A call out of order raises `NoiseError`. After an invalid message, the handshake cannot continue
+  and every further step raises `NoiseError`.
+- Names and steps follow sections 4 and 5 of the specification, to which the section numbers below
+  refer. The tests check the module against published test vectors.
 """
 
 from __future__ import annotations
@@ -26,26 +28,26 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 KEY_BYTES: Final = 32
 TAG_BYTES: Final = 16
 MESSAGE_BYTES_MAX: Final = 65535
-"""Section 3: no handshake message is longer."""
+"""The size limit of a handshake message (section 3)."""
 NONCE_MAX: Final = 2**64 - 1
-"""Section 5.1: reserved for rekeying; a cipher state that arrives there is used up."""
+"""This nonce is reserved for rekeying, so a cipher that reaches it is exhausted (section 5.1)."""
 
 _MESSAGES: Final = (("e",), ("e", "ee", "s", "es"), ("s", "se"))
-"""The XX pattern, section 7.5; the initiator writes the first and the last."""
+"""The tokens of the XX pattern (section 7.5). The initiator writes the first and last message."""
 _NONCE: Final = struct.Struct(">4xQ")
 
 
 class NoiseError(Exception):
-    """The message is not what this state expects, or the call came out of order."""
+    """A message is invalid, or a method was called out of order."""
 
 
 def public_key(private: bytes) -> bytes:
-    """The X25519 public key (32 bytes) of a private one (any 32 random bytes)."""
+    """Return the X25519 public key for `private`, which can be any 32 random bytes."""
     return X25519PrivateKey.from_private_bytes(private).public_key().public_bytes_raw()
 
 
 class CipherState:
-    """Section 5.1: one direction's key and message counter. Ciphertext is 16 bytes longer."""
+    """The key and the message counter for one direction (section 5.1). Encryption adds 16 bytes."""
 
     def __init__(self, key: bytes) -> None:
         self._aead = AESGCM(key)
@@ -64,12 +66,12 @@ class CipherState:
         return sealed
 
     def encrypt_into(self, ad: Buffer, plaintext: Buffer, out: memoryview) -> None:
-        """Encrypt into `out`, of exactly len(plaintext) + TAG_BYTES bytes, without a copy."""
+        """Encrypt directly into `out`, which must have len(plaintext) + TAG_BYTES bytes."""
         self._aead.encrypt_into(self._nonce(), plaintext, ad, out)
         self.n += 1
 
     def decrypt(self, ad: Buffer, sealed: Buffer) -> bytes:
-        """Return the plaintext. Raises NoiseError unless this is the next message."""
+        """Return the plaintext. Raises NoiseError unless `sealed` is the unaltered next message."""
         try:
             plaintext = self._aead.decrypt(self._nonce(), sealed, ad)
         except (InvalidTag, ValueError):
@@ -78,13 +80,16 @@ class CipherState:
         return plaintext
 
     def rekey(self) -> None:
-        """Section 4.2, REKEY: both ends do it after the same message; n goes on."""
+        """Derive a new key and keep the counter (section 4.2).
+
+        Both sides must call this method after the same message.
+        """
         sealed = self._aead.encrypt(_NONCE.pack(NONCE_MAX), bytes(KEY_BYTES), b"")
         self._aead = AESGCM(sealed[:KEY_BYTES])
 
 
 class _SymmetricState:
-    """Section 5.2: chaining key ck, transcript hash h, and a cipher state once there is a key."""
+    """The chaining key `ck`, the transcript hash `h` and the handshake's cipher (section 5.2)."""
 
     def __init__(self) -> None:
         self.h = b"Noise_XX_25519_AESGCM_SHA256".ljust(32, b"\0")
@@ -123,12 +128,16 @@ class _SymmetricState:
 
 
 class HandshakeState:
-    """Section 5.3, pattern XX: write and read in turn, initiator first; then split."""
+    """One side of a handshake (section 5.3).
+
+    The sides call `write_message` and `read_message` in turn, and the initiator writes first. After
+    the third message, both call `split`.
+    """
 
     def __init__(
         self, *, initiator: bool, prologue: bytes, static: bytes, ephemeral: bytes
     ) -> None:
-        """static, ephemeral: private keys of 32 bytes; the latter for this handshake only."""
+        """Start a handshake with two 32-byte private keys. `ephemeral` must never be reused."""
         self._initiator = initiator
         self._s = X25519PrivateKey.from_private_bytes(static)
         self._e = X25519PrivateKey.from_private_bytes(ephemeral)
@@ -145,7 +154,10 @@ class HandshakeState:
 
     @property
     def remote_static(self) -> bytes:
-        """The other end's static public key, proven by message 2 or, the initiator's, 3."""
+        """The other side's static public key.
+
+        The initiator learns it from the second message, and the responder from the third.
+        """
         if not self._rs:
             raise NoiseError("the other end's static key is not known yet")
         return self._rs
@@ -168,13 +180,16 @@ class HandshakeState:
         if len(message) > MESSAGE_BYTES_MAX:
             self._dead = True
             raise NoiseError(
-                f"a handshake message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed"
+                f"a handshake message of {len(message)} bytes: "
+                f"at most {MESSAGE_BYTES_MAX} are allowed"
             )
         self._next += 1
         return message
 
     def read_message(self, message: bytes) -> bytes:
-        """The payload. Raises NoiseError, after which this handshake is dead."""
+        """Return the message's payload. Raises NoiseError, after which the handshake is
+        unusable.
+        """
         tokens = self._tokens(writing=False)
         self._dead = True
         if len(message) > MESSAGE_BYTES_MAX:
@@ -196,7 +211,9 @@ class HandshakeState:
         return payload
 
     def split(self) -> tuple[CipherState, CipherState]:
-        """(for sending, for receiving); once, after the third message."""
+        """Return the ciphers for sending and for receiving. Call it once, after the third
+        message.
+        """
         if not self.finished:
             raise NoiseError("the handshake is not finished")
         self._dead = True
@@ -211,13 +228,19 @@ class HandshakeState:
         return _MESSAGES[self._next]
 
     def _mix_dh(self, token: str) -> None:
-        """First letter: the initiator's key of the pair, second the responder's."""
+        """Mix the result of a Diffie-Hellman exchange into the key.
+
+        The first letter of `token` selects the initiator's key and the second selects the
+        responder's: "e" for ephemeral, "s" for static.
+        """
         mine, theirs = (token[0], token[1]) if self._initiator else (token[1], token[0])
         private = self._e if mine == "e" else self._s
         try:
             remote = X25519PublicKey.from_public_bytes(self._re if theirs == "e" else self._rs)
             self._symmetric.mix_key(private.exchange(remote))
-        except ValueError:  # a point of low order: the shared key would be known to everyone
+        # This error means that the key is a low-order point, which would make the shared secret
+        # predictable.
+        except ValueError:
             self._dead = True
             raise NoiseError("the other end sent an unusable key") from None
 

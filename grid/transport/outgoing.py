@@ -1,8 +1,12 @@
-"""Outgoing messages about jobs: one ordered, bounded queue a peer, emptied by one task each.
+"""Queues for the messages about jobs that the daemon sends to other peers.
 
-Rules: `post` never waits; messages to one peer leave in the order they were posted; when a peer
-can't be reached its queue is dropped and the event is told (`lost`): whoever needs certainty
-repeats (claims, completions) or gives up (relays).
+`Mesh.send` can block, but much of the code that sends messages is synchronous. `OutgoingQueue.post`
+returns immediately instead. Each peer has a bounded queue, and a background task sends its messages
+in order.
+
+If a peer is unreachable or its queue overflows, the queue is discarded and the `lost` callback is
+called. A sender whose message must arrive, such as a report of completed tasks, has to send it
+again.
 """
 
 from __future__ import annotations
@@ -24,16 +28,20 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 QUEUE_MAX: Final = 20_000
-"""Messages waiting for one peer; a peer that lets so many pile up is treated as lost."""
+"""The most messages in one peer's queue. A peer that falls further behind is treated as lost."""
 SEND_TIMEOUT_S: Final = 15.0
-"""For a message to enter the connection's own queue: longer means that the peer does not read."""
+"""The timeout for handing a message to the connection. A longer wait means that the peer is not
+reading.
+"""
 
 Item = Message | Callable[[], Awaitable[Message]]
 log = logging.getLogger(__name__)
 
 
 class OutgoingQueue:
-    """All peers' queues."""
+    """The queues for all peers. `lost` is called with the id of a peer whose queue was
+    discarded.
+    """
 
     def __init__(self, mesh: Mesh, nursery: Nursery, lost: Callable[[PeerId], None]) -> None:
         self._mesh = mesh
@@ -42,7 +50,7 @@ class OutgoingQueue:
         self._queues: dict[PeerId, deque[Item]] = {}
 
     def post(self, peer: PeerId, item: Item) -> None:
-        """Queue a message, or a function that makes it when its turn comes."""
+        """Queue a message, or an async function that builds the message just before it is sent."""
         queue = self._queues.get(peer)
         if queue is None:
             self._queues[peer] = deque([item])
@@ -56,7 +64,7 @@ class OutgoingQueue:
         queue.append(item)
 
     async def _deliver(self, peer: PeerId) -> None:
-        """Send until the queue is empty; then the task ends, and the next post starts another."""
+        """Send until the queue is empty. The next `post` then starts a new task."""
         queue = self._queues[peer]
         try:
             while queue:
@@ -69,7 +77,8 @@ class OutgoingQueue:
                     log.debug("peer %s can't be reached: %s", peer.hex()[:8], error)
                     queue.clear()
                     self._lost(peer)
-                # over the transport's bound, say: a bug of who posted it, not the peer's fault
+                # Any other error, such as an oversized message, is a local bug. The peer is not at
+                # fault, so only this message is dropped.
                 except Exception:
                     log.exception("a message for peer %s was dropped", peer.hex()[:8])
         finally:

@@ -1,8 +1,12 @@
-"""Handshakes of callers who have proven nothing yet take turns.
+"""Limits the rate of incoming handshakes, so that a flood of connections cannot use up the CPU.
 
-They wait instead of being refused: a joiner can't be told from a stranger at the same address, and
-whoever calls in a loop would get every place that comes free. Sources take turns among each other,
-callers of one source in the order in which they came. A member's handshake counts against nobody.
+Handshakes over the limit wait in line instead of being refused. A joining machine cannot be
+distinguished from an attacker at the same address, and an attacker that retried in a loop would
+take every free slot.
+
+A source is an IPv4 address or an IPv6 /64 prefix. Sources are served in turn, and the connections
+from one source are served in order of arrival. A handshake that proves membership of the grid is
+refunded, so members do not use up the limit.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from grid.transport.limits import HANDSHAKES_OF_ALL, HANDSHAKES_OF_SOURCE
 
 
 class Pacing:
-    """The turns at one listening socket."""
+    """The queue of handshakes at one listening socket."""
 
     def __init__(self, counters: Counter[str]) -> None:
         self._counters = counters
@@ -27,7 +31,7 @@ class Pacing:
         self._heads = trio.StrictFIFOLock()
 
     async def turn(self, source: str) -> None:
-        """Return when this source may have a handshake."""
+        """Wait until `source` may start a handshake."""
         now_s = trio.current_time()
         queue = self._queues.setdefault(source, trio.StrictFIFOLock())
         if (
@@ -44,7 +48,7 @@ class Pacing:
         self._take(source, 1)
 
     def refund(self, source: str) -> None:
-        """The caller was a member."""
+        """Undo the charge for a handshake, because the caller has proven to be a member."""
         self._take(source, -1)
 
     def _take(self, source: str, tokens: int) -> None:

@@ -1,8 +1,13 @@
-"""The mesh's front door: connections that others open, from their first byte to a verdict.
+"""Accepts incoming connections for `grid.transport.mesh`, up to the decision whether to keep them.
 
-Rules this file keeps: half-open connections are bounded in number and in time, and take turns;
-nothing is believed before the handshake proves it; every failure is counted by its kind and costs
-only its own connection.
+`Reception` runs the handshake and then checks the caller. A member's connection is handed to the
+mesh. A machine with a valid invite gets a certificate, and any other caller is refused. The caller
+is sent the decision as a `Verdict`.
+
+- Unfinished handshakes are limited in number and duration, and new ones are rate-limited (see
+  `grid.transport.pacing`).
+- No claim of a caller is trusted before the handshake has proven it.
+- Each failure is counted by its kind and affects only its own connection.
 """
 
 from __future__ import annotations
@@ -38,30 +43,34 @@ from grid.transport.service import Service
 log = logging.getLogger(__name__)
 
 ACCEPT_PAUSE_S: Final = 0.1
-"""After a failure to accept (no file descriptors left, say): some may come free."""
+"""The pause after `accept` has failed, for example because no file descriptor was free."""
 ADMIT_MARGIN_S: Final = 1.0
-"""The joiner hears that we were too slow before it gives up itself."""
+"""An admission times out this much earlier than the joining machine does, so that the machine
+learns the reason.
+"""
 
 
 class Reception:
-    """Accepts for one mesh."""
+    """The accepting side of one mesh."""
 
     def __init__(
         self,
         credentials: Credentials,
         service: Service,
-        take_in: Callable[[SecureChannel, Address, float], Awaitable[Verdict]],
-        addresses_to_tell: Callable[[], Sequence[str]],
+        accept: Callable[[SecureChannel, Address, float], Awaitable[Verdict]],
+        addresses_for_joiner: Callable[[], Sequence[str]],
         counters: Counter[str],
         incompatible: Callable[[str, int], None],
     ) -> None:
-        """take_in: decides on a member's connection. addresses_to_tell: for a joiner.
+        """Set the callbacks into the mesh.
 
-        `incompatible` is told the host and protocol version of a caller whose version is not ours.
+        `accept` decides on a member's connection. `addresses_for_joiner` returns the members'
+        addresses for a joining machine. `incompatible` is called with the host and the protocol
+        version of a caller whose version differs from ours.
         """
         self._incompatible = incompatible
-        self._take_in = take_in
-        self._addresses_to_tell = addresses_to_tell
+        self._accept = accept
+        self._addresses_for_joiner = addresses_for_joiner
         self._counters = counters
         self._credentials = credentials
         self._service = service
@@ -70,7 +79,7 @@ class Reception:
         self._joins = 0
 
     async def run(self, listener: Listener) -> None:
-        """Accept until cancelled."""
+        """Accept connections until cancelled."""
         async with trio.open_nursery() as nursery:
             connections = Overseer(nursery)
             while True:
@@ -80,7 +89,7 @@ class Reception:
                     log.warning("can't accept connections for now: %s", error)
                     await trio.sleep(ACCEPT_PAUSE_S)
                     continue
-                # the host is shutting down (in a simulation: was killed)
+                # The peer is shutting down, or a simulation has killed its machine.
                 except trio.ClosedResourceError:
                     log.warning("no longer listening: the socket was closed")
                     return
@@ -100,7 +109,7 @@ class Reception:
                 self._incompatible(remote[0], error.theirs)
 
     async def _handshake(self, stream: HalfCloseableStream, source: str) -> SecureChannel | None:
-        """Return the channel, or None if this half-open connection was cut off for a newer one."""
+        """Return the channel, or None if the handshake was aborted to make room for a newer one."""
         if len(self._half_open) >= HALF_OPEN_MAX:
             ((greediest, _),) = Counter(self._half_open.values()).most_common(1)
             oldest = next(scope for scope, its in self._half_open.items() if its == greediest)
@@ -117,7 +126,7 @@ class Reception:
         return None
 
     async def _decide(self, channel: SecureChannel, remote: Address, began: float) -> None:
-        """The verdict, and what follows from it."""
+        """Admit a joining machine, hand a member's connection to the mesh, or refuse the caller."""
         purpose = channel.hello.purpose
         if purpose == JOIN and channel.hello.invite:
             await self._admit(channel)
@@ -131,21 +140,23 @@ class Reception:
                 if chain and chain[-1].key == channel.hello.public
                 else b""
             )
-            await self._say(channel, Verdict(Code.REFUSED, str(error), statements=evidence))
+            await self._send_and_close(
+                channel, Verdict(Code.REFUSED, str(error), statements=evidence)
+            )
             raise
         self._pacing.refund(source_of(remote[0]))
         verdict = Verdict(Code.REFUSED, "the peer has no use for this connection")
         if purpose in (PEER, BLOBS):
-            verdict = await self._take_in(channel, remote, began)
+            verdict = await self._accept(channel, remote, began)
         if verdict.code != Code.OK:
-            await self._say(channel, verdict)
+            await self._send_and_close(channel, verdict)
             self._counters[f"verdict_{verdict.code}"] += 1
 
     async def _admit(self, channel: SecureChannel) -> None:
-        """Let a joiner in, or tell it in one line why not."""
+        """Send a joining machine its certificate or the reason for refusing it."""
         if self._joins >= JOINS_MAX:
             self._counters["joins_refused"] += 1
-            return await self._say(
+            return await self._send_and_close(
                 channel, Verdict(Code.FULL, "the peer admits too many others just now: try again")
             )
         self._joins += 1
@@ -157,7 +168,7 @@ class Reception:
                     Code.FULL, "the peer could not check this invite in time: try again"
                 )
             self._counters["joins" if verdict.code == Code.OK else "joins_refused"] += 1
-            return await self._say(channel, verdict)
+            return await self._send_and_close(channel, verdict)
         finally:
             self._joins -= 1
 
@@ -174,12 +185,12 @@ class Reception:
             Code.OK,
             "",
             chain,
-            tuple(self._addresses_to_tell()),
+            tuple(self._addresses_for_joiner()),
             self._credentials.statements_for(chain),
         )
 
-    async def _say(self, channel: SecureChannel, verdict: Verdict) -> None:
-        """Send it, close."""
+    async def _send_and_close(self, channel: SecureChannel, verdict: Verdict) -> None:
+        """Send the verdict and close the connection."""
         try:
             with trio.move_on_after(HANDSHAKE_S):
                 await channel.send(codec.encode(verdict))

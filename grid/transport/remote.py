@@ -1,4 +1,8 @@
-"""What a mesh knows of one other peer: its connections, and the dial under way."""
+"""The state that `grid.transport.mesh` keeps for each other peer.
+
+A link is a running connection. A peer has at most one control link, for messages and requests. It
+can also have links for transferring blobs (stored files).
+"""
 
 from __future__ import annotations
 
@@ -13,42 +17,52 @@ from grid.transport.link import Link
 
 
 class Dial:
-    """One attempt to connect, shared by all who want that peer."""
+    """One attempt to connect to a peer, which all tasks that need the connection share."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.authenticated = False
-        """The other end has proven itself: it will see our proof unless the connection breaks."""
+        """True once the other side has proven its identity. It will then receive our own proof,
+        unless the connection breaks.
+        """
         self.done = trio.Event()
         self.error = ""
 
     def prove(self, hello: Hello) -> None:
-        """The other end has proven itself."""
+        """Record that the other side has proven its identity."""
         self.authenticated = True
 
 
 class Remote:
-    """One other peer."""
+    """The connections to one other peer, and the state of attempts to reach it."""
 
     def __init__(self, peer: PeerId) -> None:
         self.id = peer
         self.link: Link | None = None
+        """The control link, or None if the peer is not connected."""
         self.up = trio.lowlevel.ParkingLot()
-        """Wakes those who wait for a link."""
-        self.untold: deque[Link] = deque()
-        """Links of whose end the handler has not heard, in order."""
+        """The tasks that are waiting for a control link."""
+        self.unreported_links: deque[Link] = deque()
+        """The control links whose end has not yet been reported to the mesh's handler, oldest
+        first.
+        """
         self.dial: Dial | None = None
         self.wanted = False
+        """True if the mesh must keep this peer connected."""
         self.failures = 0
         self.why = "not connected"
-        """What the last failure to reach it said."""
+        """The reason for which the last attempt to connect failed."""
         self.protocol: int | None = None
-        """The version of the protocol that answered the last dial, if it was not ours."""
+        """The peer's protocol version, if the last attempt to connect found that it differs from
+        ours.
+        """
         self.retry_at = 0.0
-        """Trio's time before which nobody but an explicit connect dials again."""
+        """The trio time before which the control link is not redialled, except by
+        `Mesh.connect`.
+        """
         self.blobs: Link | None = None
         self.blob_links: deque[Link] = deque()
-        """All connections for blobs, the oldest first."""
+        """All links for blobs, oldest first. `blobs` is the link that new reads use."""
         self.blobs_lock = trio.Lock()
         self.reads = trio.Semaphore(BLOB_READS_MAX)
 
@@ -59,13 +73,14 @@ class Remote:
             or self.blobs
             or self.dial
             or self.wanted
-            or self.untold
+            or self.unreported_links
             or self.blobs_lock.locked()
         )
 
     def add_blob_link(self, link: Link) -> None:
-        """Read over this connection from now on. An older one ends when it is idle, or one too
-        many.
+        """Use `link` for new blob reads.
+
+        Older links stay open until they are idle, unless there are more than `BLOB_LINKS_MAX`.
         """
         self.blobs = link
         self.blob_links.append(link)
@@ -73,7 +88,7 @@ class Remote:
             old.end("replaced by newer connections")
 
     def remove_blob_link(self, link: Link) -> None:
-        """Forget a connection that has ended, if it was one for blobs."""
+        """Forget a link that has ended. Do nothing if it was not a link for blobs."""
         if link in self.blob_links:
             self.blob_links.remove(link)
         if self.blobs is link:

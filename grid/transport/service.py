@@ -1,5 +1,8 @@
-"""What the peer's handler makes of what arrives. Its faults cost the connection or the answer they
-concern, and nothing else.
+"""Passes the traffic that the mesh receives from other peers to the daemon's `MeshHandler`.
+
+An unexpected exception in the handler is logged and affects only the peer whose traffic caused it.
+If the handler fails on a message, that peer's connection is closed. If it fails on a request, only
+that request fails.
 """
 
 from __future__ import annotations
@@ -24,8 +27,9 @@ from grid.transport.remote import Remote
 
 
 class ReadBlob(codec.Struct, frozen=True):
-    """A request on a connection for blobs. The answer is the bytes, perhaps compressed; none if
-    they aren't held.
+    """A request for a range of a blob, which is a stored file that is identified by its hash.
+
+    The answer contains the bytes, possibly compressed. It is empty if the peer does not have them.
     """
 
     blob: bytes
@@ -34,7 +38,7 @@ class ReadBlob(codec.Struct, frozen=True):
 
 
 class Service:
-    """Serves all peers of one mesh. lose(remote, link, why) ends a link."""
+    """Calls the handler for all peers of one mesh. `lose(remote, link, why)` ends a connection."""
 
     def __init__(
         self,
@@ -46,25 +50,27 @@ class Service:
         self._counters = counters
         self._lose = lose
 
-    async def tell(self, remote: Remote) -> None:
-        """Tell the handler that a peer's link stands, its messages, its end; then of the next
-        link.
+    async def dispatch(self, remote: Remote) -> None:
+        """Report a peer's connections to the handler, one connection after the other.
+
+        Each connection causes one call of `on_up`, one of `on_message` for each message, and one of
+        `on_down`.
         """
-        while remote.untold:
-            link = remote.untold[0]
-            with self._at_the_cost_of(remote, link):
+        while remote.unreported_links:
+            link = remote.unreported_links[0]
+            with self._disconnect_on_error(remote, link):
                 await self.handler.on_up(remote.id, link.channel.hello)
             link.known.set()
             while frames := await link.inbox.take():
                 for frame in frames:
-                    with self._at_the_cost_of(remote, link):
+                    with self._disconnect_on_error(remote, link):
                         await self.handler.on_message(remote.id, bytes(frame.payload))
-            with self._at_the_cost_of(remote, link):
+            with self._disconnect_on_error(remote, link):
                 await self.handler.on_down(remote.id, link.why)
-            remote.untold.popleft()
+            remote.unreported_links.popleft()
 
     @contextmanager
-    def _at_the_cost_of(self, remote: Remote, link: Link) -> Iterator[None]:
+    def _disconnect_on_error(self, remote: Remote, link: Link) -> Iterator[None]:
         try:
             yield
         except Exception as error:
@@ -72,7 +78,9 @@ class Service:
             self._lose(remote, link, "this peer failed on a message of it")
 
     def fault(self, peer: PeerId, error: Exception) -> None:
-        """Count and log a fault of ours on what this peer sent."""
+        """Count and log an unexpected exception that occurred while handling traffic from
+        `peer`.
+        """
         self._counters["handler_faults"] += 1
         log_fault(f"what peer {peer.hex()[:8]} sent", error)
 
@@ -93,7 +101,9 @@ class Service:
             ) from error
 
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
-        """Return the answer to a `ReadBlob`. meter: that of its connection."""
+        """Return the answer to a `ReadBlob`, compressed if `meter` shows that the connection is
+        slow.
+        """
         try:
             asked = codec.decode(message, ReadBlob)
             if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:
@@ -117,5 +127,6 @@ def check_size(message: bytes) -> None:
     """Raise ValueError for a message that is too long."""
     if len(message) > MESSAGE_BYTES_MAX:
         raise ValueError(
-            f"a message of {len(message)} bytes: at most {MESSAGE_BYTES_MAX} are allowed, use a blob"
+            f"a message of {len(message)} bytes: "
+            f"at most {MESSAGE_BYTES_MAX} are allowed, use a blob"
         )

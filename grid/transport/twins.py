@@ -1,6 +1,19 @@
-"""Machines with one identity: a disk, a virtual machine or an SD card was copied.
+"""Detects twins, which are two running peers that have the same key.
 
-Of two living processes the older one is kept. The other is told, and turned away.
+Twins arise when a disk, a virtual machine or an SD card is cloned. Each would keep replacing the
+other's connections, so only the process that started first stays in the grid.
+
+Twins can meet directly, or a third peer can notice them. Suppose that C is connected to A when a
+younger process B connects with A's key:
+
+1. C sends A a `TWIN` request with the handshake signature of B, which is unique to B's process.
+2. If A does not answer, C assumes that A has merely restarted as B, and accepts B.
+3. Otherwise A signs B's handshake signature, and C refuses B with A's signature as proof.
+4. B verifies the proof and sets `displaced`.
+
+Only a holder of the key can make the proof, so a hostile member cannot stop a peer with a false
+report. If the connected process is the younger one, C accepts the older one in its place. The
+younger process then reconnects and is refused in the same way.
 """
 
 from __future__ import annotations
@@ -22,20 +35,21 @@ TWIN_DOMAIN = "grid/twin/1"
 
 
 class Twins:
-    """The copies that one mesh has met."""
+    """The twins that one mesh has detected."""
 
     def __init__(self, credentials: Credentials) -> None:
         self.found: dict[PeerId, str] = {}
-        """Identities that a second machine has, too, and its address: it was turned away. Whoever
-        tells people takes them out.
+        """The address of the younger twin for each duplicated peer id. The code that reports a twin
+        to the user removes its entry.
         """
         self.displaced = trio.Event()
-        """Set when this process is such a second machine: it has no place in the grid."""
+        """This event is set if this process is the younger twin and must leave the grid."""
         self._credentials = credentials
 
-    def face(self, hello: Hello) -> None:
-        """Somebody has proven this peer's identity. If it isn't this process, the older one
-        stays.
+    def compare_with_self(self, hello: Hello) -> None:
+        """Handle a handshake in which the other side has proven that it holds this peer's own key.
+
+        Nothing happens if this process has merely connected to itself.
         """
         mine, theirs = (
             (self._credentials.started_s, self._credentials.signature),
@@ -46,25 +60,26 @@ class Twins:
         elif mine > theirs:
             self.displaced.set()
 
-    def hear(self, remote: Remote, message: bytes) -> bytes:
-        """Take in what `separate` tells; return a proof that this process lives beside the other.
-        Raises RemoteError.
+    def answer_report(self, remote: Remote, message: bytes) -> bytes:
+        """Answer the `TWIN` request that `separate` sends. Raises RemoteError if it is malformed.
+
+        Return the proof for the twin, or b"" if the request says that this process is the younger
+        one.
         """
         try:
             displaced, address, signature = codec.decode(message, tuple[bool, str, bytes])
         except codec.CodecError as error:
             raise RemoteError("garbled", str(error)) from error
         if displaced or signature == self._credentials.signature:
-            # if it is true, this process is turned away with a proof when it dials again
+            # The report alone is not trusted. Keep reconnecting: if the report is true, the next
+            # attempt is refused with a proof.
             remote.wanted = True
             return b""
         self.found[self._credentials.identity.id] = address
         return self._credentials.identity.sign(TWIN_DOMAIN, signature)
 
-    def turned_away(self, proof: bytes) -> None:
-        """Give way if another process with this identity has signed for it. A member's word stops
-        no peer.
-        """
+    def check_refusal(self, proof: bytes) -> None:
+        """Set `displaced` if `proof` shows that another process holds this peer's key."""
         with suppress(BadSignature):
             verify(
                 self._credentials.identity.public, TWIN_DOMAIN, self._credentials.signature, proof
@@ -72,11 +87,12 @@ class Twins:
             self.displaced.set()
 
     async def separate(self, link: Link, new: Hello) -> Verdict | None:
-        """Another process with the identity of a connected peer calls. Return why it is turned
-        away, or None if it is to be taken in.
+        """Decide on the caller `new`, whose key is already connected through `link`.
+
+        Return the verdict that refuses the caller, or None if the caller should be accepted.
         """
         old = link.channel.hello
-        if old.signature == new.signature:  # which is made anew by each process
+        if old.signature == new.signature:  # Each process has its own signature.
             return None
         older, younger = sorted((old, new), key=lambda hello: (hello.started_s, hello.signature))
         try:
@@ -85,7 +101,7 @@ class Twins:
                     codec.encode((younger is old, younger.address, new.signature)), TWIN
                 )
         except (PeerUnreachable, RemoteError, trio.TooSlowError):
-            return None  # it was restarted, and its old connection is dead
+            return None  # The peer has restarted, and its old connection is dead.
         self.found[link.channel.peer] = younger.address
         text = f"the peer at {older.address} has the same identity"
         return Verdict(Code.TWIN, text, proof=proof[:SIGNATURE_BYTES]) if younger is new else None

@@ -149,7 +149,7 @@ async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(
         link = await liar.mesh._reach(victim.id, b"")
         for displaced in (True, False):
             for signature in (link.channel.hello.signature, bytes(64)):
-                victim.mesh.twins.turned_away(
+                victim.mesh.twins.check_refusal(
                     await link.request(codec.encode((displaced, "", signature)), TWIN)
                 )
         assert not victim.mesh.twins.displaced.is_set()
