@@ -259,12 +259,18 @@ class Loop:
             if line := self.variables.restarts:
                 return f"the loop in line {line} would start over; {_EXAMPLE}"
             if name := self.variables.forgotten():
-                return f"the loop changes `{name}`, which doesn't come from grid.resume; make it a part of the state"
+                return (
+                    f"the loop changes `{name}`, which doesn't come from grid.resume; "
+                    "make it a part of the state"
+                )
         for stage in list(self._session.stages.maps):
             # Flushing cancels a map whose iterator was closed.
             stage.flush()
             if stage.unread:
-                return f"the map of {stage.name} has unread results; map a batch at a time and make the checkpoint after it"
+                return (
+                    f"the map of {stage.name} has unread results; "
+                    "map a batch at a time and make the checkpoint after it"
+                )
         return self._files.obstacle() if self._files is not None else ""
 
     def _reachable(self, holders: Iterable[Any]) -> dict[str, Any]:
@@ -315,7 +321,8 @@ def _script_session() -> Session:
     session = current()
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
-            "only the script can resume and make checkpoints, not a task: return the state and save it there"
+            "only the script can resume and make checkpoints, not a task: "
+            "return the state and save it there"
         )
     return session
 

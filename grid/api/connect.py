@@ -163,7 +163,8 @@ def _connected(
     """Return the existing connection if it matches the arguments. Raises GridError otherwise."""
     if current.is_embedded():
         raise GridError(
-            "this process runs on an embedded grid already: call grid.connect() before the first map or submit"
+            "this process runs on an embedded grid already: "
+            "call grid.connect() before the first map or submit"
         )
     if _connection is None or _connection._session is not session:
         raise GridError(

@@ -129,11 +129,13 @@ class Executor(concurrent.futures.Executor):
         call_options = earlier.pop("call_options", None)
         if earlier:
             raise TypeError(
-                f"grid.Executor takes no {next(iter(earlier))}: its workers are processes that the grid starts"
+                f"grid.Executor takes no {next(iter(earlier))}: "
+                "its workers are processes that the grid starts"
             )
         if options is not None and call_options is not None:
             raise TypeError(
-                "grid.Executor got both options and call_options, which mean the same: pass only options"
+                "grid.Executor got both options and call_options, which mean the same: "
+                "pass only options"
             )
         if isinstance(max_workers, Options):
             max_workers, options = None, max_workers

@@ -136,7 +136,8 @@ class File(pathlib.PosixPath):
         )
         if offset < 0 or length < 0:
             raise ValueError(
-                f"{self.name} has no part of {length} bytes at offset {offset}: neither may be negative"
+                f"{self.name} has no part of {length} bytes at offset {offset}: "
+                "neither may be negative"
             )
         return StoredFile(self.url or self.name, *cut(self.extents, offset, length))
 

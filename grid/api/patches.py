@@ -18,7 +18,7 @@ A function gets one wrapper, however many parts of the grid are interested in it
 
 Only `is` and `type()` can distinguish the two. Patches last until the process ends.
 
-`import grid` loads this file, so it must not import modules that are slow or have side effects.
+`import grid` loads this file, so it must not add any import that a script would notice.
 """
 
 from __future__ import annotations

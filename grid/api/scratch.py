@@ -38,7 +38,8 @@ def scratch(name: str = "scratch") -> Path:
     """
     if name in ("", ".", "..") or "/" in name:
         raise ValueError(
-            f"{name!r} is no name for a scratch file: give one without a folder, such as 'part.parquet'"
+            f"{name!r} is no name for a scratch file: "
+            "give one without a folder, such as 'part.parquet'"
         )
     global _task
     session = current()

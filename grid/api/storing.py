@@ -138,7 +138,8 @@ def discard(*stored: File | Ref[Any]) -> None:
             blobs.append(each.name)
         elif not isinstance(each, File):
             raise TypeError(
-                f"grid.discard takes Files and Refs, not a {type(each).__name__}: for many, call discard(*files)"
+                f"grid.discard takes Files and Refs, not a {type(each).__name__}: "
+                "for many, call discard(*files)"
             )
     blobs += parted.keys() - blobs
     session = current()

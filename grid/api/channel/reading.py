@@ -156,7 +156,8 @@ class Reading:
             return True
         if self._reader == threading.get_ident():
             raise GridError(
-                "a finalizer or a signal handler can't wait for the grid: make this call in ordinary code"
+                "a finalizer or a signal handler can't wait for the grid: "
+                "make this call in ordinary code"
             )
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
         frees_slot = False

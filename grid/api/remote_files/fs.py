@@ -42,7 +42,10 @@ LISTING_TRIES: Final = 8
 """The number of attempts at a listing. A long listing takes several requests, and must start again
 if the catalogue's leader changes between them.
 """
-STALE: Final = "Most of the machines that keep the names in grid:// are away. What they have changed meanwhile is not known here"
+STALE: Final = (
+    "Most of the machines that keep the names in grid:// are away. "
+    "What they have changed meanwhile is not known here"
+)
 
 
 class Info(NamedTuple):

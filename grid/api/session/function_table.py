@@ -68,7 +68,8 @@ class Functions:
         if len(data) > CAPTURED_BYTES_WARN:
             warn(
                 f"{name} captures {len(data) / 1e6:.0f} MB that travel with it to every worker: "
-                "pass large data through grid.put(...) and give the function the Ref as an argument",
+                "pass large data through grid.put(...) and give the function the Ref as an "
+                "argument",
             )
         if len(data) > wire.INLINE_BYTES_MAX:
             refs = (self._requests.put([data], len(data)),)

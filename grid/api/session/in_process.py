@@ -71,7 +71,8 @@ class _LocalRequests(Requests):
                 return wire.Reply(0, text="1")
             case message:
                 raise GridError(
-                    f"{type(message).__name__} has no answer while tasks run in the script's process"
+                    f"{type(message).__name__} has no answer while tasks run in the script's "
+                    "process"
                 )
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:

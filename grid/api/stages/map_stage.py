@@ -38,7 +38,7 @@ from grid.ipc import segment_format, wire
 SEGMENT_TASKS_MAX = 16_384
 """The largest number of tasks in a segment. It matters when arguments take very few bytes."""
 STALL_S = 0.1
-"""In a replay, an incomplete segment is sent if no item was added for this long. The input may be
+"""The time without new items after which a replay sends an incomplete segment. The input may be
 waiting for that segment's results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
@@ -129,7 +129,7 @@ class MapStage(Stage):
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
         self._seen = (-1, 0.0)
-        """In a replay, the number of tasks at the last flush, and the time when it last changed."""
+        """The number of tasks at the last flush of a replay, and the time when it last changed."""
         if session.callers is not None:
             session.callers.note(self.number)
         session.flusher.start()

@@ -27,8 +27,8 @@ from grid.api.stages.submit_stage import GridFuture
 _base: Any = _standard
 
 WINDOW_MAX = 1024
-"""With more futures than this, `wait` returns all finished ones. A loop that got them one at a time
-would take quadratic time.
+"""The number of futures above which `wait` returns all finished ones. A loop that got them one at a
+time would take quadratic time.
 """
 
 _standard_wait = concurrent.futures.wait

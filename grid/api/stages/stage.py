@@ -95,7 +95,7 @@ class Stage(open_stages.Stage):
         # Credit has its own lock. With `_lock`, every result would delay a thread that submits.
         self._credit_lock = RLock()
         self._cuts: deque[int] = deque()
-        """In a replay, the number of tasks that each upcoming segment needs to match the earlier
+        """The number of tasks that each upcoming segment of a replay needs to match the earlier
         run. It is empty if there is no record.
         """
         self.number = session.open_stage(self, fn, name, ordered, options, kind)
