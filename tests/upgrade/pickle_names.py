@@ -19,6 +19,8 @@ INDIRECT = {
     "grid.api.folders.leftovers": "_Copy",
     "grid.api.folders.private": "Version",
     "grid.api.folders.saved": "Snapshot",
+    "grid.api.pickling.exceptions": "LeftBehind",
+    "grid.api.pickling.paths": "joined unsealed",
     "grid.api.settings.modules": "_Missing",
     "grid.data.dask.shuffle": "Written _write _frame_barrier _bag_barrier _read_frame _read_bag",
     "grid.data.sharing": "Stored",
