@@ -1,1 +1,29 @@
-"""The messages and formats that the peer shares with users' processes and the command line."""
+"""The messages and formats that the peer shares with users' processes and the command line.
+
+The peer is the daemon on each machine. Users' processes import this package, so it must load
+quickly and use no third-party package that could conflict with theirs.
+
+Communication:
+
+- `wire.py` defines the messages between the peer and the processes that run a script or its tasks.
+- `control_client.py` defines the requests that commands send to the peer, and sends them.
+- `release.py` handles a command and a running peer that have different versions.
+- `frames.py` splits a byte stream into messages, and `channel.py` sends them over a socket.
+- `file_requests.py` defines the requests to the grid:// file system.
+- `shared_memory.py` passes large arguments without sending them through the socket.
+
+Formats:
+
+- `segment_format.py` defines the byte layout of a batch of pickled arguments or results.
+- `segment_hints.py` records how an earlier run of a script divided its tasks into such batches.
+- `ranges.py` stores sets of task numbers as ranges.
+- `patterns.py` names and finds a job's input files.
+- `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.
+- `verification.py` holds the modes and flags of `--verify`.
+
+Other shared code:
+
+- `errors.py` has the base class of errors that are reported to users.
+- `secrets.py` lists the secrets that are stored on this machine.
+- `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
+"""

@@ -1,10 +1,11 @@
-"""A channel to the peer: blocking, framed, safe to send on from several threads.
+"""A blocking socket connection to the peer (this machine's daemon) that carries whole messages.
 
-Rules this file keeps:
+Scripts, workers and commands use it. Each message is sent as a frame, which consists of an encoded
+header and a body of raw bytes (see `frames.py`).
 
-- a frame is written whole under one lock;
-- one thread reads at a time; bodies are writable;
-- a peer that is gone is `ChannelClosed`, whatever the operating system called it.
+Several threads may use one channel. Each frame is written under a lock, so frames never interleave,
+and only one thread reads at a time. Any loss of the connection raises `ChannelClosed`, whichever
+error the operating system reported.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from grid import msgpack
 from grid.ipc import frames
 
 RECEIVE_BYTES = 64 << 10
-"""One read: takes in many small frames at once."""
+"""The size of one read from the socket, which is enough for many small frames."""
 
 
 class ChannelClosed(ConnectionError):
@@ -27,26 +28,31 @@ class ChannelClosed(ConnectionError):
 
 
 class Channel:
-    """Frames over a connected stream socket, which it owns. `decoder` is for what arrives."""
+    """Sends and receives frames on a connected stream socket, and closes the socket at the end.
+
+    `decoder` decodes the headers of incoming frames.
+    """
 
     def __init__(self, sock: socket.socket, decoder: msgpack.Decoder[Any]) -> None:
         sock.setblocking(True)
         self._socket = sock
         self._decoder = decoder
-        self._buffer = bytearray()  # what has arrived and is not taken yet
+        # This holds the bytes that were read from the socket but not yet returned by `receive`.
+        self._buffer = bytearray()
         self._send_lock = threading.Lock()
         self._receive_lock = threading.Lock()
         self._closed = False
 
     def fileno(self) -> int:
-        """The socket's descriptor, for select."""
+        """Return the socket's file descriptor, for use with `select`."""
         return self._socket.fileno()
 
     def send(self, message: Any, *buffers: frames.Buffer) -> None:
-        """Send one frame, whose body is the buffers one after the other. Raises ChannelClosed."""
+        """Send `message` with the concatenation of `buffers` as its body. Raises ChannelClosed."""
         length = frames.size_of(buffers)
         parts = [frames.encode(message, length), *buffers]
-        if length < RECEIVE_BYTES:  # else the copy costs more than the calls
+        # Joining the parts saves system calls, but for a large body the copy would cost more.
+        if length < RECEIVE_BYTES:
             parts = [b"".join(parts)]
         with self._send_lock:
             try:
@@ -56,17 +62,25 @@ class Channel:
                 raise ChannelClosed("the grid's peer closed the channel") from error
 
     def ready(self, timeout_s: float | None = 0.0, also: socket.socket | None = None) -> bool:
-        """Wait until there is something to receive, `timeout_s` has passed, or `also` has data."""
+        """Wait for incoming data, and return whether there is some to receive.
+
+        The wait also ends after `timeout_s`, or when the socket `also` becomes readable.
+        """
         if self._buffer:
             return True
         try:
             wanted = [self._socket] if also is None else [self._socket, also]
             return self._socket in select.select(wanted, [], [], timeout_s)[0]
         except (OSError, ValueError):
-            return True  # closed: receive says so
+            # The socket is closed, which `receive` will report.
+            return True
 
     def receive(self) -> tuple[Any, bytearray]:
-        """Wait for one frame. Raises ChannelClosed at the end of the stream, FrameError."""
+        """Wait for the next frame, and return its message and its body, which the caller may
+        modify.
+
+        Raises ChannelClosed at the end of the stream, and FrameError for a malformed frame.
+        """
         with self._receive_lock:
             buffer, start = self._buffer, frames.PREFIX.size
             try:
@@ -94,7 +108,9 @@ class Channel:
         self._buffer += data
 
     def _complete(self, begun: bytearray, size: int) -> bytearray:
-        """Return a body whose rest is read in place, as it may be large."""
+        """Return a body of `size` bytes that starts with `begun`, reading the rest without a
+        copy.
+        """
         body, at = bytearray(size), len(begun)
         body[:at] = begun
         while at < size:
@@ -104,10 +120,14 @@ class Channel:
         return body
 
     def close(self) -> None:
-        """Close the socket; a thread blocked in `receive` gets ChannelClosed. Idempotent."""
+        """Close the socket. A thread that is blocked in `receive` gets ChannelClosed.
+
+        A second call does nothing.
+        """
         if not self._closed:
             self._closed = True
             with contextlib.suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)
-            with contextlib.suppress(OSError):  # the script may have closed its descriptor
+            # The user's script may already have closed the file descriptor.
+            with contextlib.suppress(OSError):
                 self._socket.close()

@@ -1,12 +1,16 @@
-"""The client's end of the control socket: how commands and `grid.connect()` talk to the peer of
-this home.
+"""The client with which commands and `grid.connect()` send requests to this machine's peer.
 
-A frame (see `frames.py`) has one of the messages below as its header. One connection carries
-requests one after the other; a stream's events come before its reply. Closing the connection
-cancels what it asked for. The first request asks for the peer's release: see `release.py`.
+The peer is the grid's daemon. It keeps its state in a folder called its home, and listens there on
+a Unix socket, the control socket. This module also defines the socket's messages and errors, which
+the peer imports.
 
-Blocking sockets, standard library and msgspec only: a command's start-up time is its user's waiting
-time, and user processes import this file.
+A client sends one `Request` at a time. The peer answers with any number of `Event` messages,
+followed by one `Reply`. Each message is the header of a frame (see `frames.py`). Closing the
+connection cancels the request. Before its first request, a client asks for the peer's version,
+because the peer may still be running an older release (see `release.py`).
+
+Commands must start quickly, and users' processes import this module. It therefore uses blocking
+sockets, and loads only msgspec besides the standard library.
 """
 
 from __future__ import annotations
@@ -28,17 +32,24 @@ from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
-"""In a deep home of release 19180a6, this file holds the path of the socket."""
+"""The file in which release 19180a6 stores the socket's path, if the path of the home is too long
+for a socket address.
+"""
 CONNECT_TIMEOUT_S = 5.0
-"""Accepting on a local socket takes microseconds, unless the peer is stopped or wedged."""
+"""The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
 ANSWER_TIMEOUT_S = 60.0
-"""For `call`, whose methods answer at once. A `stream` may take as long as it needs."""
+"""The time that `Client.call` waits for the peer to start answering. `Client.stream` has no
+timeout.
+"""
 REQUEST_BYTES_MAX = 1 << 20
-"""What a request's params may take; large things are staged as files and named."""
+"""The largest request. Large data is written to files, and the request gives their paths."""
 
 
 class ControlError(CodedError):
-    """An error for people: `message` says what is wrong, `hint` what to do. `code` is stable."""
+    """A request to the peer, or a command, has failed.
+
+    `message` says what is wrong, and `hint` says what the user can do. Programs may rely on `code`.
+    """
 
     def __init__(self, code: str, message: str, hint: str = "") -> None:
         super().__init__(message, hint)
@@ -46,24 +57,25 @@ class ControlError(CodedError):
 
 
 class NoPeer(ControlError):
-    """No peer answers in this home."""
+    """No peer is reachable in the given home folder."""
 
     def __init__(self, message: str, hint: str) -> None:
         super().__init__("no-peer", message, hint)
-        self.args = message, hint  # so that it can be pickled
+        # Unpickling passes `args` to this constructor, so they must match its parameters.
+        self.args = message, hint
 
     def __str__(self) -> str:
-        """With the hint, for a traceback is all that the user of a library such as pandas sees."""
+        """Include the hint, because a user of a library such as pandas sees only the traceback."""
         return f"{self.message} ({self.hint})"
 
 
 OUT = "out"
-"""A file in the home of a peer that is no member any more. It says why."""
+"""The file in the home that marks a peer whose membership has ended. It holds the reason."""
 OUT_HINT = (
     "to come back, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
 )
 DISPLACED = "displaced"
-"""A file in the home of a peer that stopped because another machine has its identity."""
+"""The file in the home that marks a peer that stopped because another machine has its identity."""
 DISPLACED_TEXT = (
     "another machine has this one's identity, as after copying a disk, and keeps it",
     "give this machine its own: grid join --new-identity",
@@ -71,14 +83,14 @@ DISPLACED_TEXT = (
 
 
 class ConnectionLost(ControlError):
-    """The peer went away before it answered."""
+    """The connection to the peer ended, or became unusable, before the peer answered."""
 
     def __init__(self, message: str = "this machine's peer went away before it answered") -> None:
         super().__init__("peer-lost", message, "start it again: grid join -d")
 
 
 class Error(msgspec.Struct, array_like=True, frozen=True):
-    """A ControlError on the wire."""
+    """The fields of a `ControlError`, as they are sent in a `Reply`."""
 
     code: str
     message: str
@@ -86,7 +98,9 @@ class Error(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Client → peer. Ids are the client's own and grow."""
+    """Asks the peer to run `method` with `params`. The client numbers its requests from 1
+    upwards.
+    """
 
     id: int
     method: str
@@ -94,7 +108,7 @@ class Request(msgspec.Struct, array_like=True, frozen=True, tag=1):
 
 
 class Reply(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """Peer → client: the last frame of a request."""
+    """The peer's last message for the request with this `id`, with either a result or an error."""
 
     id: int
     result: Any = None
@@ -102,7 +116,10 @@ class Reply(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class Event(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Peer → client, before the reply; the frame's body belongs to it."""
+    """An intermediate message, such as a job's output, that the peer sends before its `Reply`.
+
+    The frame's body may hold raw data that belongs to the event.
+    """
 
     id: int
     name: str
@@ -116,24 +133,23 @@ request_decoder: msgpack.Decoder[Request] = msgpack.Decoder(Request)
 
 
 def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
-    """Provide an address of the home's control socket, to bind or connect to. Raises OSError."""
+    """Return a context manager that provides the control socket's address. Raises OSError."""
     return short_address(home, SOCKET_NAME)
 
 
 def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
-    """Provide the address at which the home's peer listens, whatever its release. Raises
-    OSError.
-    """
+    """Like `socket_address`, but also find the socket of a peer of release 19180a6."""
     if not os.path.exists(os.path.join(home, SOCKET_NAME)):
         with contextlib.suppress(OSError, ValueError):
             path = Path(home, POINTER_NAME).read_text(encoding="utf-8").strip()
-            if os.lstat(path).st_uid == os.getuid():  # other users can write to the folder above it
+            # Other users can write to the socket's parent folder, so check who owns the socket.
+            if os.lstat(path).st_uid == os.getuid():
                 return contextlib.nullcontext(path)
     return socket_address(home)
 
 
 class Client:
-    """One connection to this home's peer."""
+    """A connection to the control socket of this machine's peer."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
@@ -143,7 +159,7 @@ class Client:
 
     @classmethod
     def open(cls, home: str | os.PathLike[str]) -> Client:
-        """Connect to the peer of the home at this path. Raises NoPeer."""
+        """Connect to the peer whose home folder is `home`. Raises NoPeer."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(CONNECT_TIMEOUT_S)
         try:
@@ -179,15 +195,16 @@ class Client:
         return cls(connection)
 
     def call(self, method: str, /, **params: Any) -> Any:
-        """Ask and return the result; events are dropped. Raises ControlError."""
+        """Send a request and return its result, ignoring any events. Raises ControlError."""
         stream = self.stream(method, **params)
         self._wait_for_answer()
         return stream.finish()
 
     def stream(self, method: str, /, **params: Any) -> Stream:
-        """Ask; return an iterator of the events, whose `result` is the reply once they ended.
+        """Send a request, and return an iterator over its events.
 
-        To stop before, close the client: there is no other way to tell the peer.
+        When the iterator is exhausted, its `result` holds the result. The only way to cancel the
+        request earlier is to close the client.
         """
         version = self.peer_version()
         if release.would_misread(version, method, params):
@@ -201,13 +218,15 @@ class Client:
         if not self._version:
             if (reply := self._probe("release")) is not None:
                 self._version = str(reply.result["version"])
-            else:  # Without parameters, `files` is refused and does nothing.
+            # Of the two releases that lack the method `release`, only the later has `files`.
+            # Calling it without parameters is harmless, because the peer refuses the request.
+            else:
                 self._version = release.UNNUMBERED if self._probe("files") else release.FIRST
         return self._version
 
     def _probe(self, method: str) -> Reply | None:
-        """Return the reply to a method that sends no events, or None if the peer doesn't know
-        it.
+        """Call a method that sends no events. Return the reply, or None if the peer lacks the
+        method.
         """
         self._last_id += 1
         self._send(Request(self._last_id, method))
@@ -227,12 +246,16 @@ class Client:
             )
 
     def attach(self, **params: Any) -> tuple[socket.socket, list[str]]:
-        """Ask to drive a job. Return a socket that speaks wire.py's protocol, and notes."""
+        """Start a job for which this process makes the calls, as `grid.connect()` does.
+
+        Return the socket, which from then on carries the messages of `wire.py`, and a list of
+        notices for the user. This client cannot be used afterwards.
+        """
         answer = self.call("attach", **params)
         return socket.socket(fileno=self._socket.detach()), list(answer["notes"])
 
     def close(self) -> None:
-        """Disconnect; what was asked and not answered is cancelled. May be called twice."""
+        """Disconnect, which cancels any unanswered request. A second call does nothing."""
         self._channel.close()
 
     def __enter__(self) -> Client:
@@ -245,12 +268,13 @@ class Client:
         if len(frames.encode(request)) > REQUEST_BYTES_MAX:
             message = f"the request {request.method!r} is over {REQUEST_BYTES_MAX >> 20} MiB"
             raise ControlError("too-large", message, "are its arguments that long?")
-        # a peer that hung up may have said why: `receive` finds out
+        # A peer that has closed the connection may first have sent the reason. The next `receive`
+        # will read it.
         with contextlib.suppress(ChannelClosed):
             self._channel.send(request)
 
     def receive(self) -> tuple[Any, bytearray]:
-        """Return the next frame. Raises ConnectionLost."""
+        """Return the next message and its body. Raises ConnectionLost."""
         try:
             return self._channel.receive()
         except ChannelClosed:
@@ -263,12 +287,18 @@ class Client:
 
 def _too_old(code: str, version: str, method: str) -> ControlError:
     """Return the error for a request that the running peer is too old for."""
-    message = f"this machine's peer still runs peergrid {version}, which is too old for the request {method!r}"
+    message = (
+        f"this machine's peer still runs peergrid {version}, "
+        f"which is too old for the request {method!r}"
+    )
     return ControlError(code, message, release.RESTART_HINT)
 
 
 class Stream:
-    """The events of one request, `(name, data, body)`, then its result."""
+    """An iterator over the events of one request, as tuples (name, data, body).
+
+    When it is exhausted, `result` holds the request's result. A failed request raises ControlError.
+    """
 
     def __init__(self, client: Client, id_: int, method: str, version: str) -> None:
         self._client = client
@@ -287,7 +317,8 @@ class Stream:
             raise StopIteration
         while True:
             message, body = self._client.receive()
-            if message.id not in (self._id, 0):  # 0: about the connection as a whole
+            # A message with id 0 concerns the whole connection, and so this request too.
+            if message.id not in (self._id, 0):
                 continue
             if not self._began:
                 self._began = True
@@ -302,27 +333,35 @@ class Stream:
             raise StopIteration
 
     def _compare_releases(self, first: FromPeer) -> None:
-        """At the first frame, tell the user of a peer of another release. Raises ControlError."""
+        """Warn the user if the peer runs another release. `first` is the peer's first answer.
+
+        Raises ControlError, with advice to restart the peer, if an older peer has failed the
+        request.
+        """
         version = self._version
         error = first.error if isinstance(first, Reply) else None
         if error is not None and release.is_older(version):
             self._ended = True
             if error.code in ("unknown-method", "bad-request"):
                 raise _too_old(error.code, version, self._method)
-            if error.code == "internal":  # it may have imported a module of the new package
+            # The old peer may have failed because it imported a module of the upgraded package.
+            if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
-        if self._method != "leave":  # that is what the notice asks for
+        # The notice advises running `grid leave`, so it would be pointless during that command.
+        if self._method != "leave":
             release.NOTICE.give(version)
 
     def finish(self) -> Any:
-        """Drop the events that are left and return the result."""
+        """Skip the remaining events and return the result."""
         for _ in self:
             pass
         return self.result
 
 
 def home_folder(path: str | os.PathLike[str] | None = None) -> Path:
-    """Return this user's home folder here: `path`, else $GRID_HOME, else a default per machine."""
+    """Return the peer's home folder: `path` if given, else $GRID_HOME, else this machine's
+    default.
+    """
     chosen = os.fspath(path) if path else os.environ.get("GRID_HOME", "")
     if chosen:
         return Path(os.path.abspath(os.path.expanduser(chosen)))

@@ -1,4 +1,11 @@
-"""The requests about `grid://` that a process sends to its machine's peer."""
+"""Defines the requests that a process sends to its machine's peer (daemon) to use grid://.
+
+grid:// is the file system that all machines of a grid share. Its catalogue maps each path to a
+blob, which is a stored file named by its hash. `grid.filesystem.service` answers the requests.
+
+File contents are not sent in requests. They are exchanged as staged files, in a folder that both
+the process and the peer can access.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +15,18 @@ import msgspec
 
 
 class _Request(msgspec.Struct, array_like=True, frozen=True):
-    """Paths are as the catalogue has them. Staged files are named without their folder."""
+    """The base class of the requests.
+
+    Paths have the form that the catalogue uses. A staged file is given by its name, without the
+    folder.
+    """
 
 
 class List(_Request, frozen=True, tag=1):
-    """→ rows, the next cursor, whether they may be stale. depth: 0 itself, 1 its children, -1 all
-    files below.
+    """Lists `path` itself (`depth` 0), its children (1), or all files below it (-1).
+
+    The answer holds one page of rows, the `cursor` for the next page, and a flag that is true if
+    the rows may be out of date.
     """
 
     path: str
@@ -22,8 +35,10 @@ class List(_Request, frozen=True, tag=1):
 
 
 class Read(_Request, frozen=True, tag=2):
-    """→ the path of a file with the whole blob, or of the staged file `into` with this part of
-    it.
+    """Requests `length` bytes from `offset` on, of a blob that has `size` bytes in total.
+
+    The answer is a path. It names either a file with the whole blob, or the staged file `into` with
+    only the requested part.
     """
 
     blob: str
@@ -34,21 +49,28 @@ class Read(_Request, frozen=True, tag=2):
 
 
 class Write(_Request, frozen=True, tag=3):
-    """→ the fewest copies that any has. files: path and staged file of each."""
+    """Stores files, each given as a pair of its path in grid:// and the staged file with its
+    content.
+
+    The answer is the number of copies of the file that has the fewest.
+    """
 
     files: tuple[tuple[str, str], ...]
     overwrite: bool
 
 
 class Remove(_Request, frozen=True, tag=4):
-    """→ the number of files."""
+    """Removes files, and also folders if `recursive` is true. The answer is the number of files."""
 
     paths: tuple[str, ...]
     recursive: bool
 
 
 class Rename(_Request, frozen=True, tag=5):
-    """→ the number of files."""
+    """Renames a file or folder, or copies it if `copy` is true. The answer is the number of files.
+
+    `overwrite` allows replacing an existing file. Replacing a folder also requires `replace`.
+    """
 
     source: str
     target: str
@@ -58,7 +80,9 @@ class Rename(_Request, frozen=True, tag=5):
 
 
 class Check(_Request, frozen=True, tag=6):
-    """→ what `grid fsck --json` prints."""
+    """Checks the file system, as `grid fsck` does. The answer is the output of `grid fsck
+    --json`.
+    """
 
     scrub: bool = False
     accept_loss: bool = False

@@ -1,8 +1,13 @@
-"""Frames: how messages are cut out of a byte stream, on a child's channel and on the control
-socket.
+"""Divides a byte stream into frames, each of which carries one message.
 
-A frame is `<II` (header length, body length), a header (the msgpack of a message) and a body of raw
-bytes. Every length is checked against its bound before memory is taken.
+The peer (each machine's daemon) uses this format on its Unix sockets, both with its child processes
+and with commands. A frame has three parts:
+
+1. The lengths of the header and the body, as two little-endian 32-bit integers.
+2. The header, which is a message encoded with msgpack.
+3. The body, which is raw bytes and may be empty.
+
+Both lengths are checked against their limits before any memory is allocated for the frame.
 """
 
 from __future__ import annotations
@@ -17,28 +22,30 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 
 PREFIX = struct.Struct("<II")
 HEADER_BYTES_MAX = 4 << 20
-"""Page tables of the largest page stay far under this; more is a broken or hostile sender."""
+"""The largest header. Real messages are much smaller, so a larger one means a faulty sender."""
 BODY_BYTES_MAX = 64 << 20
-"""Anything larger travels as a file, so that no frame holds the others up."""
+"""The largest body. Larger data is passed in a file, so that one frame cannot delay the others."""
 
 
 class FrameError(Exception):
-    """The other end broke the frame format; the connection is unusable."""
+    """A frame is malformed or too large. After receiving one, the connection is unusable."""
 
 
 _encoder = msgpack.Encoder()
 
 
 def encode(message: Any, body_length: int = 0) -> bytes:
-    """Return a frame up to its body, which the caller sends after it. Raises FrameError if it is
-    over a bound."""
+    """Return the start of a frame: the lengths and the header. The caller sends the body after it.
+
+    Raises FrameError if the header or the body is too large.
+    """
     header = _encoder.encode(message)
     check(len(header), body_length)
     return PREFIX.pack(len(header), body_length) + header
 
 
 def size_of(buffers: Iterable[Buffer]) -> int:
-    """Return how many bytes the buffers have together."""
+    """Return the total size of the buffers in bytes."""
     size = 0
     for buffer in buffers:
         size += len(buffer) if type(buffer) is bytes else memoryview(buffer).nbytes
@@ -46,17 +53,16 @@ def size_of(buffers: Iterable[Buffer]) -> int:
 
 
 def check(header_length: int, body_length: int) -> None:
-    """Raise FrameError for a frame that is over a bound."""
+    """Raise FrameError if a frame's header or body is too large."""
     if header_length > HEADER_BYTES_MAX or body_length > BODY_BYTES_MAX:
         raise FrameError(f"a frame of {header_length} + {body_length} bytes is over the bound")
 
 
 class FrameReader:
-    """Cuts a byte stream into frames: `feed` bytes as they arrive, iterate the frames that are
-    whole.
+    """An incremental parser that turns arriving bytes into frames.
 
-    Raises FrameError on a length over its bound or a header that is no message; after that the
-    reader is unusable.
+    `feed` raises FrameError for a frame that is too large or has an invalid header. The reader is
+    unusable after that.
     """
 
     def __init__(self, decoder: msgpack.Decoder[Any]) -> None:
@@ -64,7 +70,11 @@ class FrameReader:
         self._buffer = bytearray()
 
     def feed(self, data: Buffer) -> Iterator[tuple[Any, bytes]]:
-        """Yield each (message, body) that `data` completes. Iterate to the end before the next."""
+        """Add `data` to the stream, and yield the (message, body) of each frame that is now
+        complete.
+
+        The caller must exhaust the iterator before calling `feed` again.
+        """
         source: Buffer = data
         if self._buffer:
             self._buffer += data

@@ -1,7 +1,9 @@
-"""The names of a job's input files, and the patterns that name several.
+"""Names a job's input files, and finds the files that a glob pattern matches.
 
-In a manifest (JSON: [[name, size, blob, offset, ...]...]) names are relative, without "..": see
-`manifest_name`.
+The command line uses this module when it packs a job, and the job's processes use it to look up
+inputs. A job's inputs are listed in its manifest, a JSON list of [name, size, blob, offset, ...].
+Names in the manifest must be relative and free of "..", so `manifest_name` encodes other paths. The
+path as the user wrote it is called the plain name.
 """
 
 from __future__ import annotations
@@ -15,20 +17,26 @@ from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 PACK_BYTES = 1 << 20
-"""Smaller inputs share blobs of up to this size, one chunk: a worker that reads one of them fetches
-at most this much more. Any other input is a blob of its own."""
+"""The size up to which small input files are combined into one stored file. A worker that reads one
+of them therefore downloads at most this much extra. Each larger input is stored by itself.
+"""
 STDLIB = "{stdlib}"
-"""At the head of a pattern: the folder of Python's own library on any machine."""
+"""A placeholder at the start of a pattern for the folder of Python's standard library."""
 PEER_HOME = frozenset({"identity", "machine.json"})
-"""What tells a peer's home (see grid/peer/home.py): its secret key never travels as an input."""
+"""The file names by which the daemon's own folder is recognised (see `grid.peer.home`). That folder
+holds a secret key, so it is never sent as an input.
+"""
 RECOVERY_KEY = "gridkey1"
-"""The first line of what `grid keys export` writes, which never travels either."""
+"""The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
-"""Folders in Python's library that are not of it."""
+"""The folders inside the standard library's folder that hold third-party packages."""
 
 
 def manifest_name(name: str) -> str:
-    """Return a name as a manifest has it: relative, without "..". Inverse of `plain_name`."""
+    """Encode a path as a relative name without "..". `plain_name` reverses this.
+
+    For example, "/data/a" becomes "@/data/a", and "../../a" becomes "@up2/a".
+    """
     if name.startswith("/"):
         return "@" + name
     parts = posixpath.normpath(name).split("/")
@@ -39,7 +47,7 @@ def manifest_name(name: str) -> str:
 
 
 def plain_name(name: str) -> str:
-    """Return what people call the file of this manifest name."""
+    """Return the path, as the user would write it, for a name from the manifest."""
     if name.startswith("@/"):
         return name[1:]
     match = re.match(r"@up(\d{1,4})/", name)
@@ -49,8 +57,9 @@ def plain_name(name: str) -> str:
 
 
 def matcher(pattern: str, whole: bool = False) -> Callable[[str], bool]:
-    """Return a function that tells whether a plain name, or (unless `whole`) a folder above it,
-    matches.
+    """Return a function that tests whether a plain name matches `pattern`.
+
+    Unless `whole` is true, a name also matches if one of its parent folders does.
     """
     text = pattern if pattern.startswith("/") else posixpath.normpath(pattern)
     if text == ".":
@@ -70,29 +79,29 @@ def _fits(names: Sequence[str], parts: Sequence[str], whole: bool) -> bool:
 
 
 def has_magic(text: str) -> bool:
-    """Whether the text is a pattern rather than a path."""
+    """Return whether `text` contains a wildcard."""
     return any(char in text for char in "*?[")
 
 
 def split(pattern: str) -> tuple[str, str]:
-    """Return the folder that comes before any wildcard, and the rest of the pattern."""
+    """Split a pattern into the folder before the first wildcard, and the rest."""
     parts = pattern.split("/")
     count = next((at for at, part in enumerate(parts) if has_magic(part)), len(parts))
     return "/".join(parts[:count]) or "/" * bool(count), "/".join(parts[count:])
 
 
 Skipped: TypeAlias = Callable[[str, str], None]
-"""Told of what a walk leaves out: relative path, reason."""
+"""A callback that receives the relative path of each entry that `walk` skips, and the reason."""
 
 
 def walk(
     folder: str, skipped: Skipped | None = None, without: Container[str] = ()
 ) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield (path relative to the folder with "/", entry) of all regular files below it, links
-    followed.
+    """Yield the relative path and the directory entry of each regular file below `folder`.
 
-    Dotfiles, bytecode and what has one of the names `without` are left out. A folder met twice on
-    the way down (a loop of links) is entered once.
+    Symbolic links are followed, unless they lead back to a parent folder. Hidden files,
+    `__pycache__` and the names in `without` are left out silently. Anything else that is left out
+    is reported to `skipped`.
     """
     skip = skipped or _ignore
     stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
@@ -126,7 +135,7 @@ def walk(
 
 
 def _key(folder: str) -> frozenset[tuple[int, int]]:
-    """A folder's identity, as a set of one."""
+    """Return a set with the folder's device and inode numbers, or an empty set on an error."""
     try:
         stat = os.stat(folder)
     except OSError:
@@ -140,16 +149,16 @@ def _ignore(path: str, reason: str) -> None:
 
 @functools.cache
 def library_folder() -> str:
-    """Python's own library on this machine."""
+    """Return the folder of Python's standard library on this machine."""
     import sysconfig
 
     return sysconfig.get_path("stdlib")
 
 
 def library(pattern: str) -> Iterator[tuple[str, os.DirEntry[str]]]:
-    """Yield (name, entry) of the files of Python's own library that a pattern under STDLIB names.
+    """Yield the name and directory entry of each standard library file that `pattern` matches.
 
-    What was installed into it is not of it.
+    The pattern starts with `STDLIB`. Third-party packages in that folder are left out.
     """
     matches = matcher(pattern)
     for relative, entry in walk(library_folder(), without=_INSTALLED):

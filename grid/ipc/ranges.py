@@ -1,14 +1,11 @@
-"""Sets of task numbers (or chunk numbers) as sorted, disjoint, half-open integer ranges.
+"""Stores sets of integers, such as task numbers, as sorted lists of half-open ranges.
 
-Rules this file keeps:
+A million finished tasks usually form only a few ranges, so sets of tasks are stored and sent in
+this form. The range [lo, hi) includes lo but not hi.
 
-- no two stored ranges touch or overlap: `[0, 3)` and `[3, 5)` are always held as `[0, 5)`;
-- every operation costs O(log n + ranges touched) comparisons (plus the memory move of a list
-  splice);
-- no I/O, no time, no randomness.
-
-A million finished tasks are usually a handful of ranges, so events about tasks are kept and sent in
-this form.
+In a `RangeSet`, no two ranges touch or overlap: [0, 3) and [3, 5) are always stored as [0, 5). An
+operation on one range takes O(log n + k) comparisons, where n is the number of stored ranges and k
+is the number affected. Inserting or removing a range also shifts the rest of the list.
 """
 
 from __future__ import annotations
@@ -18,16 +15,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeAlias
 
 Range: TypeAlias = tuple[int, int]
-"""(lo, hi): the integers lo <= i < hi."""
+"""A pair (lo, hi) that stands for the integers i with lo <= i < hi."""
 
 COMPACT_RANGES_MAX = 1 << 20
-"""More ranges than this in one message come from a broken or hostile sender."""
+"""The most ranges in an encoded set. Only a faulty or hostile peer would send more."""
 INDEX_MAX = 1 << 62
-"""Largest index a decoded set may hold: it stays an int64 for everyone."""
+"""The upper limit for the integers in a decoded set, which ensures that they fit into 64 bits."""
 
 
 class TaskRange(NamedTuple):
-    """Tasks [lo, hi) of a stage."""
+    """The tasks numbered [lo, hi) in one stage, which is a group of tasks such as one
+    `grid.map`.
+    """
 
     stage: int
     lo: int
@@ -35,11 +34,13 @@ class TaskRange(NamedTuple):
 
     @property
     def size(self) -> int:
-        """How many tasks."""
+        """The number of tasks in the range."""
         return self.hi - self.lo
 
     def without(self, stage: int, lo: int, hi: int) -> list[TaskRange]:
-        """Return what remains when tasks [lo, hi) of a stage are taken from it."""
+        """Return the parts of this range that remain after removing the tasks [lo, hi) of
+        `stage`.
+        """
         if self.stage != stage or hi <= self.lo or self.hi <= lo:
             return [self]
         parts = [TaskRange(stage, self.lo, lo), TaskRange(stage, hi, self.hi)]
@@ -47,7 +48,7 @@ class TaskRange(NamedTuple):
 
 
 def joined(works: list[TaskRange]) -> list[TaskRange]:
-    """Return the ranges, each joined with the next one if that continues it."""
+    """Return the ranges in their order, merging each with the next if that starts where it ends."""
     out: list[TaskRange] = []
     for work in works:
         if out and out[-1].stage == work.stage and out[-1].hi == work.lo:
@@ -58,7 +59,7 @@ def joined(works: list[TaskRange]) -> list[TaskRange]:
 
 
 def size_of(ranges: Iterable[Range]) -> int:
-    """Return how many integers ranges hold that don't overlap."""
+    """Return the number of integers in `ranges`, which must not overlap."""
     size = 0
     for lo, hi in ranges:
         size += hi - lo
@@ -66,7 +67,7 @@ def size_of(ranges: Iterable[Range]) -> int:
 
 
 class RangeSet:
-    """A mutable set of integers, given as half-open ranges. A reversed range is a ValueError."""
+    """A mutable set of integers, stored as ranges. A range with lo > hi raises ValueError."""
 
     __slots__ = ("_count", "_highs", "_lows")
 
@@ -77,12 +78,13 @@ class RangeSet:
         for lo, hi in ranges:
             self.add(lo, hi)
 
-    # ---- change ----
+    # ---- changes ----
 
     def add(self, lo: int, hi: int) -> list[Range]:
-        """Add [lo, hi); return what was missing before, in order."""
+        """Add [lo, hi), and return the parts of it that were not in the set before, in order."""
         highs = self._highs
-        if lo < hi and (not highs or lo >= highs[-1]):  # behind all there is, as tasks mostly come
+        # Tasks mostly arrive in order, so appending at the end has a fast path.
+        if lo < hi and (not highs or lo >= highs[-1]):
             if highs and lo == highs[-1]:
                 highs[-1] = hi
             else:
@@ -93,8 +95,7 @@ class RangeSet:
         added = self.gaps(lo, hi)
         if not added:
             return added
-        # All ranges that touch [lo, hi), also those that merely end at lo or begin at hi, become
-        # one.
+        # Merge all ranges that touch [lo, hi), including those that only end at lo or start at hi.
         first = bisect_left(self._highs, lo)
         last = bisect_right(self._lows, hi)
         if first < last:
@@ -106,7 +107,7 @@ class RangeSet:
         return added
 
     def remove(self, lo: int, hi: int) -> list[Range]:
-        """Remove [lo, hi); return what was really there, in order."""
+        """Remove [lo, hi), and return the parts of it that were in the set, in order."""
         removed = self.intersect(lo, hi)
         if not removed:
             return removed
@@ -124,7 +125,9 @@ class RangeSet:
         return removed
 
     def take_first(self, count: int) -> Range:
-        """Remove up to `count` integers from the first range and return them."""
+        """Remove up to `count` integers from the start of the first range, and return them as a
+        range.
+        """
         lo, end = self._lows[0], self._highs[0]
         hi = min(end, lo + count)
         if hi == end:
@@ -144,7 +147,7 @@ class RangeSet:
         self._highs.clear()
         self._count = 0
 
-    # ---- look ----
+    # ---- queries ----
 
     def contains(self, index: int) -> bool:
         at = bisect_right(self._lows, index) - 1
@@ -153,19 +156,19 @@ class RangeSet:
     __contains__ = contains
 
     def covers(self, lo: int, hi: int) -> bool:
-        """Whether all of [lo, hi) is in the set (an empty range always is)."""
+        """Return whether all of [lo, hi) is in the set. This is true for an empty range."""
         if lo >= hi:
             return _checked(lo, hi)
         at = bisect_right(self._lows, lo) - 1
         return at >= 0 and hi <= self._highs[at]
 
     def touches(self, lo: int, hi: int) -> bool:
-        """Whether any of [lo, hi) is in the set."""
+        """Return whether any integer in [lo, hi) is in the set."""
         first, last = self._overlapping(lo, hi)
         return first < last
 
     def gaps(self, lo: int, hi: int) -> list[Range]:
-        """The parts of [lo, hi) that are missing, in order."""
+        """Return the parts of [lo, hi) that are not in the set, in order."""
         missing = []
         start = lo
         for low, high in self.intersect(lo, hi):
@@ -177,30 +180,32 @@ class RangeSet:
         return missing
 
     def intersect(self, lo: int, hi: int) -> list[Range]:
-        """The parts of [lo, hi) that are in the set, in order."""
+        """Return the parts of [lo, hi) that are in the set, in order."""
         first, last = self._overlapping(lo, hi)
         return [(max(lo, self._lows[i]), min(hi, self._highs[i])) for i in range(first, last)]
 
     @property
     def count(self) -> int:
-        """How many integers are in the set."""
+        """The number of integers in the set."""
         return self._count
 
     @property
     def ranges(self) -> int:
-        """How many ranges the set is made of: its cost in memory and on the wire."""
+        """The number of ranges in the set, which determines its size in memory and in messages."""
         return len(self._lows)
 
     def __iter__(self) -> Iterator[Range]:
-        """The ranges in order. The set must not change meanwhile."""
+        """Iterate over the ranges in order. The set must not change during the iteration."""
         return zip(self._lows, self._highs, strict=True)
 
     def __reversed__(self) -> Iterator[Range]:
-        """The ranges from the last to the first. The set must not change meanwhile."""
+        """Iterate over the ranges from last to first. The set must not change during the
+        iteration.
+        """
         return zip(reversed(self._lows), reversed(self._highs), strict=True)
 
     def indexes(self) -> Iterator[int]:
-        """Every integer in order."""
+        """Yield every integer in the set, in order."""
         for lo, hi in self:
             yield from range(lo, hi)
 
@@ -224,10 +229,13 @@ class RangeSet:
         twin._count = self._count
         return twin
 
-    # ---- messages ----
+    # ---- encoding ----
 
     def to_compact(self) -> tuple[int, ...]:
-        """Return (lo, length, gap, length, …): small numbers, which msgpack makes short."""
+        """Encode the set as (first lo, length, gap, length, ...).
+
+        Differences are smaller than absolute values, so msgpack stores them in fewer bytes.
+        """
         out: list[int] = []
         end = 0
         for lo, hi in self:
@@ -237,11 +245,10 @@ class RangeSet:
 
     @classmethod
     def from_compact(cls, deltas: Sequence[int]) -> RangeSet:
-        """The inverse of `to_compact`, for numbers from others: ValueError unless it is exactly
-        what that would make.
+        """Decode the result of `to_compact`, which may come from an untrusted peer.
 
-        Only sets of non-negative integers below INDEX_MAX are accepted, so at most one encoding
-        exists for each set.
+        Raises ValueError unless `deltas` is the exact encoding of a set of non-negative integers
+        below `INDEX_MAX`. Each set therefore has only one accepted encoding.
         """
         if len(deltas) % 2 or len(deltas) > 2 * COMPACT_RANGES_MAX:
             raise ValueError(f"{len(deltas)} numbers are no compact range set")
@@ -250,18 +257,18 @@ class RangeSet:
         for at in range(0, len(deltas), 2):
             gap, length = deltas[at], deltas[at + 1]
             if gap < (1 if at else 0) or length < 1 or gap > INDEX_MAX or length > INDEX_MAX:
-                raise ValueError("ranges are not in order")
+                raise ValueError(f"ranges are not in order: gap {gap} and length {length} at {at}")
             lo = end + gap
             end = lo + length
             if end > INDEX_MAX:
-                raise ValueError("index out of bounds")
+                raise ValueError(f"index out of bounds: {end} is above {INDEX_MAX}")
             found._lows.append(lo)
             found._highs.append(end)
             found._count += length
         return found
 
     def _overlapping(self, lo: int, hi: int) -> tuple[int, int]:
-        """Positions [first, last) of the stored ranges that share an integer with [lo, hi)."""
+        """Return the list positions [first, last) of the stored ranges that overlap [lo, hi)."""
         if lo >= hi:
             _checked(lo, hi)
             return 0, 0

@@ -1,17 +1,19 @@
-"""Compares the release of a command or script with that of the peer that runs on its machine.
+"""Compares the version of a command or script with that of the running peer (this machine's
+daemon).
 
 Upgrading the package does not restart the peer, so for a while new commands talk to an old peer.
-Before its first request, a client asks the peer for its release (the method `release`). Most
-requests work all the same, and the user is told in one line to restart the peer. A request that
-the old peer would misread is refused before it is sent, because a peer ignores parameters that it
-doesn't know.
+Before its first request, a client therefore asks for the peer's version with the method `release`.
+Most requests still work, and the user sees one line of advice to restart the peer. However, a peer
+ignores parameters that it doesn't know. The client therefore refuses to send a request that the old
+peer would misread.
 
-A peer's new workers load the package that is on disk, so they can be newer than the peer. That
-works as long as `wire.py` only grows. The peer itself imports a few modules late, and may fail on a
-new one, so a fault in an older peer comes with the advice to restart it.
+Worker processes load the package from disk when they start, so they too can be newer than the peer.
+This works as long as messages and fields are only ever added to `wire.py`. The peer itself imports
+a few modules lazily, and may fail on a new one. An internal error in an older peer is therefore
+reported with the advice to restart it.
 
-The two releases before 0.2.0 both call themselves 0.1.0 and don't know the method `release`. They
-are told apart by whether they know the method `files`.
+The two releases before 0.2.0 both call themselves 0.1.0, and lack the method `release`. Only the
+later of the two has the method `files`, which is how the client distinguishes them.
 """
 
 from __future__ import annotations
@@ -24,23 +26,23 @@ from typing import Final
 import grid
 
 UNNUMBERED: Final = "0.1.0"
-"""The version of release 871222d, and the one that its predecessor reports, too."""
+"""The version of release 871222d. The release before it reports the same version."""
 FIRST: Final = "0.1.0 (19180a6)"
-"""The predecessor. It comes before every other version."""
+"""The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid join --service)"
 
 SINCE: Final[dict[str, str]] = dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED)
-"""The first release that reads a request as today's clients mean it.
+"""The first release that correctly understands each of these requests from current clients.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
-must not ignore. A new method needs none, since an older peer refuses it. Release 19180a6 has the
-four methods above, but it would drop a job's working folder, locale and network rules, and it names
-machines differently.
+must not ignore. A new method needs no entry, since an older peer refuses it. Release 19180a6 has
+the four methods listed here, but it would drop a job's working folder, locale and network rules,
+and it names machines differently.
 """
 
 
 def order(version: str) -> tuple[int, ...]:
-    """Return a key that sorts versions from old to new. Text that is no version sorts first."""
+    """Return a key that sorts versions from old to new. An invalid version sorts first."""
     found = re.match(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", version)
     return tuple(map(int, found.groups())) if found and version != FIRST else ()
 
@@ -57,8 +59,9 @@ def would_misread(version: str, method: str, parameters: Iterable[str]) -> bool:
 
 
 def difference(version: str) -> tuple[str, str] | None:
-    """Return how the running peer's version differs from this program's and what to type, if it
-    does.
+    """Return a description of how the peer's `version` differs from this program's, and a remedy.
+
+    Return None if the versions are the same.
     """
     runs = f"this machine's peer runs peergrid {version}"
     if is_older(version):
@@ -72,21 +75,25 @@ def difference(version: str) -> tuple[str, str] | None:
 
 
 def advice(version: str) -> str:
-    """Return the same in one line, or "" for a peer of this program's version."""
+    """Return the result of `difference` as one line, or "" if the versions are the same."""
     found = difference(version)
     return f"{found[0]}. {found[1][0].upper()}{found[1][1:]}" if found else ""
 
 
 class Notice:
-    """Tells the user once that the running peer is of another release."""
+    """Warns the user, once, that the running peer has another version."""
 
     def __init__(self) -> None:
         self.show: Callable[[str], None] = lambda text: print(f"grid: {text}", file=sys.stderr)
-        """Prints the line. The command line replaces it, because it prints through its console."""
+        """The function that prints the warning. The command line replaces it to use its own
+        console.
+        """
         self._shown = ""
 
     def give(self, version: str) -> None:
-        """Show the line for a peer of this version, unless it is ours or was shown before."""
+        """Show the warning for a peer of this version, unless it matches ours or was already
+        shown.
+        """
         if version != self._shown and (line := advice(version)):
             self._shown = version
             self.show(line)

@@ -1,6 +1,8 @@
-"""A script's PEP 723 header: requires-python, dependencies, and the submit options of [tool.grid].
+"""Reads a script's header, the `# /// script` comment that PEP 723 defines.
 
-Option names are the submit command's, with "-" or "_", singular or plural where both are natural.
+The header gives the Python version and the packages that the script needs. Its `[tool.grid]` table
+may hold options of `grid submit`, under the same names. A name may be written with "-" or "_", and
+"file" and "tag" are accepted for "files" and "tags".
 """
 
 from __future__ import annotations
@@ -18,11 +20,12 @@ from grid.ipc.errors import PackError
 from grid.ipc.units import parse_duration, parse_size
 
 BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$\s)+)^# ///$")
-"""The reference expression of PEP 723."""
+"""The regular expression that PEP 723 gives for finding the header."""
 ALIASES = {"file": "files", "tag": "tags"}
 
 UNSEEDED = (
-    "tasks draw random numbers of their own, whatever the script seeds: for the same ones in each run, write seed = 1 under "
+    "tasks draw random numbers of their own, whatever the script seeds: "
+    "for the same ones in each run, write seed = 1 under "
     "[tool.grid] in its header"
 )
 
@@ -49,7 +52,7 @@ OPTIONS: dict[str, Any] = {
     "tags": _TEXTS,
     "output": str,
 }
-"""The options that a header may hold → the types of their values there."""
+"""The options that `[tool.grid]` may hold, and the type of each."""
 
 
 class _Tools(msgspec.Struct):
@@ -57,7 +60,7 @@ class _Tools(msgspec.Struct):
 
 
 class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
-    """The header's values."""
+    """The parsed contents of a script's header."""
 
     requires_python: str = ""
     dependencies: list[str] = []
@@ -65,12 +68,14 @@ class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
 
     @property
     def options(self) -> dict[str, Any]:
-        """Options in the command line's form."""
+        """The options in `[tool.grid]`, with the names and types that the command line uses."""
         return self.tool.grid
 
 
 def read(path: Path, text: str) -> Header:
-    """Return the header in a script's text. Raises PackError when it is malformed."""
+    """Parse the header in a script's `text`. Raises PackError, naming `path`, if it is
+    malformed.
+    """
     blocks = [
         match for match in BLOCK.finditer(text.replace("\r\n", "\n")) if match["type"] == "script"
     ]
@@ -95,14 +100,16 @@ def read(path: Path, text: str) -> Header:
 
 
 def options_of(script: str) -> dict[str, Any]:
-    """Return the options of the script at this path, for a grid without a peer. Raises PackError.
+    """Return the `[tool.grid]` options of a script that runs under plain `python job.py`.
 
-    Says on stderr if the script seeds a generator to no effect.
+    If the script seeds a random number generator but sets no `seed` option, print a warning that
+    this does not affect its tasks. Raises PackError if the header is malformed.
     """
     try:
         with open(script, "rb") as file:
             data = file.read()
-    except OSError:  # python -, a notebook's cell, a file that is gone
+    # The script may come from stdin or a notebook, or its file may have been deleted.
+    except OSError:
         return {}
     text = data.decode("utf-8", "replace")
     options = read(Path(os.path.basename(script)), text).options if "[tool.grid]" in text else {}
@@ -112,15 +119,15 @@ def options_of(script: str) -> dict[str, Any]:
 
 
 def seeds_generator(text: str) -> bool:
-    """Return whether a statement at the script's top level calls `random.seed` or
-    `numpy.random.seed`.
-    """
-    if "seed" not in text:  # most scripts need not be parsed
+    """Return whether the script calls `random.seed` or `numpy.random.seed` at its top level."""
+    # This quick test avoids parsing most scripts.
+    if "seed" not in text:
         return False
     import ast
 
     try:
-        with warnings.catch_warnings(action="ignore"):  # Python shows them when it runs the script
+        # Python itself shows syntax warnings when it runs the script, so don't repeat them.
+        with warnings.catch_warnings(action="ignore"):
             statements = ast.parse(text.removeprefix("\ufeff")).body
     except (SyntaxError, ValueError, RecursionError):
         return False
@@ -132,7 +139,7 @@ def seeds_generator(text: str) -> bool:
 
 
 def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
-    """Return an option's name and value in the command line's form. Raises PackError."""
+    """Validate an option, and return its canonical name and parsed value. Raises PackError."""
     key = name.replace("_", "-")
     key = ALIASES.get(key, key)
     if key not in OPTIONS:
@@ -150,14 +157,15 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             value = [value] if isinstance(value, str) else value
         elif OPTIONS[key] is not str and isinstance(value, str):
             value = parse_size(value) if key == "memory" else parse_duration(value)
-        return key, dict(map(_variable, value)) if key == "env" and isinstance(
-            value, list
-        ) else value
+        if key == "env" and isinstance(value, list):
+            value = dict(map(_variable, value))
+        return key, value
     except ValueError as error:
         raise PackError(f"in the header of {path}, {name}: {error}") from None
 
 
 def _variable(word: str) -> tuple[str, str]:
+    """Parse "NAME=VALUE", or look up a bare "NAME" in this process's environment."""
     name, equals, text = word.partition("=")
     if not equals and name not in os.environ:
         raise ValueError(f"{name} is not set here; write '{name}=VALUE'")

@@ -1,7 +1,12 @@
-"""Secrets that stay on one machine, and the tags by which tasks find that machine.
+"""Lists the secrets stored on this machine, and the tags that send tasks to the machine.
 
-A secret is a file in the peer's home. Only its name travels: as a tag of the peer, and of the tasks
-that need it. Any job that runs on the machine can read it, as it can all of its user's files.
+A secret, such as a database password, is a file in the folder of the peer (this machine's daemon),
+called its home. The peer never sends a secret's value to other machines. Instead, it advertises the
+tag "secret:NAME". A task that needs the secret requires that tag, and so runs only on a machine
+that has it.
+
+A job without a sandbox can read the secrets like any other file. A sandboxed job sees them only if
+it may use the network and this machine trusts its submitter.
 """
 
 from __future__ import annotations
@@ -14,34 +19,35 @@ from pathlib import Path
 
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
-"""Their names are in each request for work."""
+"""The most secrets on one machine. Their names are sent with each of the peer's requests for
+tasks.
+"""
 
 
 def folder(home: str | os.PathLike[str]) -> Path:
-    """Return where a home keeps its secrets."""
+    """Return the folder in which the peer with this home keeps its secrets."""
     return Path(home, "secrets")
 
 
 def names(home: str | os.PathLike[str]) -> list[str]:
-    """Return the names of a home's secrets, sorted."""
+    """Return the sorted names of the secrets in this home."""
     with contextlib.suppress(OSError):
         return sorted(filter(NAME.fullmatch, os.listdir(folder(home))))[:SECRETS_MAX]
     return []
 
 
 def machine() -> str:
-    """Return a name for this machine that people recognise and no other has."""
+    """Return a unique name for this machine that starts with its host name."""
     from grid.platform.host import machine_id
 
-    # Of one length, so that a simulated grid's messages are as long on every machine.
+    # The name always has the same length, so that the sizes of messages in a simulation don't
+    # depend on the machine that runs it.
     host = os.uname().nodename
     return f"{host[:15]}-{hashlib.sha256(os.fsencode(host + machine_id())).hexdigest()}"[:24]
 
 
 def tags(home: str | os.PathLike[str], peer: str) -> frozenset[str]:
-    """Return the tags that the peer of this home has without being given them. peer: its id,
-    hex.
-    """
+    """Return the tags that a peer has automatically. `peer` is its id in hex."""
     return frozenset(
         {f"peer:{peer[:16]}", f"machine:{machine()}", *(f"secret:{name}" for name in names(home))}
     )

@@ -1,7 +1,17 @@
-"""The byte layout of a segment, which users' processes write and a peer reads without unpickling.
+"""Defines the byte layout of a segment, which holds the arguments or results of consecutive tasks.
 
-Layout, little endian: HEAD, CHUNKs, BUFFERs, the pickled classes, the chunks' pickles, padding, the
-buffers. A chunk is the pickle of one value (count 0) or of a sequence of `count` scalars.
+Users' processes write segments (see `grid.api.pickling.serialize`). The peer, which is the daemon,
+never unpickles anything, but it uses this layout to split and compare segments.
+
+The values are pickled in chunks. A chunk holds either one value or a sequence of scalars. Large
+buffers, such as the data of NumPy arrays, are stored outside the pickles. All integers are
+little-endian, and the parts come in this order:
+
+1. One `HEAD`.
+2. One `CHUNK` record for each chunk, and then one `BUFFER` record for each buffer.
+3. The pickle of the classes that the values need.
+4. The pickles of the chunks.
+5. The buffers, padded so that they start at multiples of `ALIGNMENT`.
 """
 
 import struct
@@ -9,19 +19,30 @@ import struct
 from grid.ipc.wire import CALLS
 
 HEAD = struct.Struct("<2sBBIIQ")
-"""Magic, kind, flags, number of chunks, number of buffers, length of the classes' pickle."""
+"""The magic bytes, the kind, the flags, the numbers of chunks and of buffers, and the length of the
+classes' pickle.
+"""
 CHUNK = struct.Struct("<QII")
-"""Length of the pickle, count of values (0: one bare value), number of its buffers."""
+"""The length of a chunk's pickle, its number of scalars (0 if it is a single value), and its number
+of buffers.
+"""
 BUFFER = struct.Struct("<QQ")
-"""Offset from the segment's start, length."""
+"""A buffer's offset from the start of the segment, and its length."""
 MAGIC = b"g1"
 HAS_REFS = 1
+"""The flag for a segment whose values refer to stored objects or files."""
 HAS_FILES = 2
-"""The last chunk is no value: it says which files its values' tasks left."""
+"""The flag for a segment whose last chunk is not a value, but lists the files that its tasks
+wrote.
+"""
 ALIGNMENT = 64
-"""A cache line, and what numpy and Arrow ask for."""
+"""The alignment of buffers. It is the size of a cache line, which NumPy and Arrow prefer."""
 
 ONE, MANY, CALL = 0, 1, CALLS
-"""What an item is: the only argument, a tuple of arguments, or (args, kwargs or None)."""
+"""The kinds of segment. Each value is a single argument (`ONE`), a tuple of arguments (`MANY`), or
+a pair of `args` and `kwargs`, where `kwargs` may be None (`CALL`).
+"""
 STORED = 3
-"""The kind of what `grid.put` stores: to discard that never deletes an equal argument or result."""
+"""The kind of the segments that `grid.put` stores. The separate kind gives them a different hash,
+so that discarding a stored object never deletes an equal argument or result.
+"""

@@ -1,12 +1,16 @@
-"""How an earlier run of the script cut its maps into segments, so that this run cuts them alike.
+"""Records how a script divided its tasks into segments, so that a rerun can divide them the same
+way.
 
-Then segments of the same items have the same bytes, and their recorded results count. The peer
-writes the file (`write`) before it starts the script again, and names it in the driver's
-Setup.replay. The n-th map with a given (name, ordered) follows the n-th record of that key
-(`Record.take`). A wrong or damaged record costs time, never exactness. Submitted calls are matched
-one by one: their stages have no record.
+A segment holds the pickled arguments of consecutive tasks. When another peer (daemon) takes over a
+job, it reruns the script and reuses the recorded results of tasks whose arguments match. Matching
+is cheapest when the segments have identical bytes, which requires identical boundaries.
 
-The file is msgpack: a list of `StageCuts` in the order in which the stages were opened.
+Before the rerun, the peer calls `write` and passes the file's path in `Setup.replay`. The script's
+process reads it with `Record`. Each `grid.map` uses the next unused entry that has the same name
+and ordering. The entries are only hints: a wrong or damaged one costs time, but never changes a
+result. Calls made with `grid.submit` are matched one by one, and have no entries.
+
+The file holds a msgpack list of `StageCuts`, in the order in which the script started its maps.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ from grid import msgpack
 
 
 class StageCuts(msgspec.Struct, array_like=True, frozen=True):
-    """One of the driver's own stages: how many tasks each of its segments had, from task 0 on."""
+    """The number of tasks in each segment of one `grid.map` (a stage) of the script, in order."""
 
     name: str
     ordered: bool
@@ -30,13 +34,15 @@ class StageCuts(msgspec.Struct, array_like=True, frozen=True):
 
 
 def write(path: str | os.PathLike[str], stages: Iterable[StageCuts]) -> None:
-    """Write the file. Raises OSError."""
+    """Write the hints for `stages` to the file at `path`. Raises OSError."""
     with open(path, "wb") as file:
         file.write(msgpack.Encoder().encode(list(stages)))
 
 
 class Record:
-    """The stages of a replay file, each to be taken once; "": there is none."""
+    """The hints that were read from the file at `path`. There are none if `path` is "" or
+    unreadable.
+    """
 
     def __init__(self, path: str) -> None:
         self._stages: defaultdict[tuple[str, bool], deque[StageCuts]] = defaultdict(deque)
@@ -46,8 +52,9 @@ class Record:
                     self._stages[stage.name, stage.ordered].append(stage)
 
     def take(self, name: str, ordered: bool) -> deque[int]:
-        """Return how many tasks the segments of the next stage of this key had, if that is
-        known.
+        """Remove the next entry with this name and ordering, and return its segments' task counts.
+
+        The result is empty if there is no such entry.
         """
         try:
             return deque(self._stages[name, ordered].popleft().counts)

@@ -1,14 +1,18 @@
-"""Memory that a driver shares with its peer and the workers there, for pages too large for a frame.
+"""Passes large arguments from a script to the other processes on its machine through shared memory.
 
-A page is copied once, where possible into memory that held an earlier page: fresh memory costs the
-kernel more than the copy does. The memory has no name in a file system, so a crash leaves nothing;
-other processes open it by its descriptor in /proc. Rules this file keeps:
+The script's process sends the pickled arguments of its tasks to the peer (this machine's daemon) in
+batches called pages. A page that is too large for the socket is copied once into a block of shared
+memory, where the peer and the worker processes read it. Blocks are reused where possible, because
+getting fresh memory from the kernel costs more than the copy.
 
-- a block that was sent is not touched before the peer says that no process maps it (`Released`);
-  then it is written anew or given up;
-- blocks in use and spare ones together have at most the bytes that the peer allowed; spare ones are
-  given up soon;
-- `write` returns "" before it writes anything if there is no memory to be had.
+A block has no name in any file system, so a crash leaves nothing behind. Other processes open it
+through its file descriptor in /proc.
+
+- A block that was sent is reused only after the peer has reported, with `wire.Released`, that no
+  process maps it.
+- Blocks in use and spare blocks together never exceed the size that the peer allows. Spare blocks
+  are freed after a few seconds.
+- If no memory is available, `SharedMemory.write` returns "", and the caller uses a file instead.
 """
 
 from __future__ import annotations
@@ -25,34 +29,39 @@ from grid.platform import memory
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOCKS_MAX = 64
-"""Each takes a descriptor here and in the peer."""
+"""The most blocks in use at once. Each takes a file descriptor in this process and in the peer."""
 SPARES_MAX = 4
-"""Blocks kept for later pages. A script that waits for its results needs one or two."""
+"""The most unused blocks that are kept for reuse. A script that waits for its results needs only
+one or two.
+"""
 SPARE_S = 5.0
-"""After so long, a spare block is given up."""
+"""The time after which an unused block is freed."""
 STEP_BYTES = 16 << 20
-"""How much is copied before other threads get a turn."""
+"""The number of bytes that are copied at a time, so that other threads can run in between."""
 
 
 class SharedMemory:
-    """The blocks of a driver. Threads may use it at once."""
+    """The pool of shared memory blocks of a script's process. It is thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max if memory.has_memfd() else 0
         self.closed = threading.Event()
-        """Set it to have all spare blocks given up at once."""
+        """An event that the owner sets to have all spare blocks freed at once."""
         self._lock = threading.Lock()
         self._sent: dict[str, _Block] = {}
-        self._spares: list[_Block] = []  # the one used last, whose pages are warm, is last
+        # The most recently used block is last. It is reused first, since it may still be cached.
+        self._spares: list[_Block] = []
         self._sweeping = False
 
     @property
     def size(self) -> int:
-        """Bytes of all blocks."""
+        """The total size of all blocks in bytes."""
         return sum(block.size for block in (*self._sent.values(), *self._spares))
 
     def write(self, parts: list[Buffer], size: int) -> str:
-        """Copy the parts into a block and return its path; "" if there is none to be had."""
+        """Copy `parts`, of `size` bytes in total, into a block. Return its path, or "" on
+        failure.
+        """
         if size > self.bytes_max:
             return ""
         with self._lock:
@@ -63,13 +72,16 @@ class SharedMemory:
             block.write(parts)
         except BaseException as error:
             self.released(block.path, False)
-            if isinstance(error, OSError | ValueError):  # no room, or a system that can't
+            # Either memory has run out, or the system doesn't support the operation.
+            if isinstance(error, OSError | ValueError):
                 return ""
             raise
         return block.path
 
     def released(self, path: str, reusable: bool) -> None:
-        """The peer is done with a block."""
+        """Take back a block that the peer has finished with, and keep it as a spare if
+        `reusable`.
+        """
         with self._lock:
             block = self._sent.pop(path, None)
             if block is None:
@@ -81,12 +93,13 @@ class SharedMemory:
             self._spares.append(block)
             if not self._sweeping:
                 self._sweeping = True
-                # Python is shutting down, which frees the spares.
+                # A thread can't start while Python shuts down, but the exit frees the blocks
+                # anyway.
                 with contextlib.suppress(RuntimeError):
                     threading.Thread(target=self._sweep, name="grid-shared", daemon=True).start()
 
     def _take(self, size: int) -> _Block | None:
-        """Return a block for this size, spare or new; None: there is no room."""
+        """Return a spare or new block for `size` bytes, or None if that would exceed a limit."""
         block = self._spares.pop() if self._spares else None
         while self._spares and self.size + size > self.bytes_max:
             self._spares.pop(0).close()
@@ -104,7 +117,7 @@ class SharedMemory:
         return block
 
     def _sweep(self) -> None:
-        """Give up spare blocks until none is left. Runs in a thread of its own."""
+        """Free spare blocks as they expire, until none is left. This runs in its own thread."""
         while True:
             closed = self.closed.wait(SPARE_S / 2)
             with self._lock:
@@ -117,7 +130,7 @@ class SharedMemory:
 
 
 class _Block:
-    """A piece of shared memory, mapped here from its second use on."""
+    """One piece of shared memory. This process maps it only when it is used for the second time."""
 
     def __init__(self) -> None:
         self.size = 0
@@ -128,8 +141,10 @@ class _Block:
         self.path = memory.shared_path(self._fd)
 
     def write(self, parts: list[Buffer]) -> None:
-        """Hold the parts, `size` bytes together. Raises OSError, ValueError."""
-        if self._is_new:  # writing spares the kernel clearing the memory first
+        """Fill the block with `parts`, which total `size` bytes. Raises OSError or ValueError."""
+        # Fresh memory is filled with write(2), because the kernel would zero it first if it were
+        # mapped.
+        if self._is_new:
             self._is_new = False
             with open(self._fd, "wb", closefd=False) as file:
                 file.writelines(parts)
@@ -144,7 +159,7 @@ class _Block:
                 at += len(source)
 
     def _fit(self) -> mmap.mmap:
-        """Map exactly `size` bytes, with all of their memory in place."""
+        """Return a mapping of exactly `size` bytes, with all of its memory already allocated."""
         there = 0
         if self._map is None:
             os.ftruncate(self._fd, self.size)
@@ -159,7 +174,7 @@ class _Block:
         return self._map
 
     def close(self) -> None:
-        """Give up the memory, which is freed once no other process maps it."""
+        """Close the block. The kernel frees its memory once no other process maps it."""
         if self._map is not None:
             self._map.close()
         with contextlib.suppress(OSError):

@@ -1,10 +1,11 @@
-"""Temporary folders for the grid's own data, where there is no peer's home to keep it in.
+"""Creates temporary folders for the grid's data when no daemon's folder is available to hold it.
 
-Arguments, results and stored objects pass through such a folder, so it may need many gigabytes.
-TMPDIR is often a small memory file system. If it has little room, another place is used.
+This is the case under plain `python job.py`, for example. Arguments, results and stored objects
+pass through such a folder, so it may need many gigabytes. TMPDIR is often a small file system in
+memory, so another location is used if it has much more free space.
 
 A process that is killed can't remove its folder. Each folder therefore holds a lock file, which the
-kernel releases with the process, and making a new folder first removes those that are unlocked.
+kernel unlocks when the process ends. Creating a new folder first removes all unlocked ones.
 """
 
 from __future__ import annotations
@@ -21,17 +22,19 @@ from typing import Final
 
 PREFIX: Final = "grid-"
 AMPLE_BYTES: Final = 16 << 30
-"""All places with this much free space count as equally good."""
+"""The amount of free space above which all locations count as equally good."""
 FILE_BYTES: Final = 16 << 10
-"""The room that one free inode stands for. A file system may run out of those first."""
+"""The amount of space that one free inode counts as. A file system may run out of inodes first."""
 ALTERNATIVES: Final = "/tmp", "/var/tmp"
-"""These are tried after TMPDIR and before the user's cache folder, which may be on a network."""
+"""The locations that are tried after TMPDIR. The user's cache folder comes last, because it may be
+on a network drive.
+"""
 
 
 class TemporaryFolder:
-    """A private folder that lasts until `remove`, or until the end of a `with` block.
+    """A private folder that lasts until `remove` is called, or until the end of a `with` block.
 
-    Raises OSError if no place can be written to.
+    The constructor raises OSError if no location is writable.
     """
 
     def __init__(self) -> None:
@@ -39,17 +42,18 @@ class TemporaryFolder:
         place = _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
-        # The lock file gets its name only when it is locked, or another process could remove it
-        # all.
+        # The lock file gets its real name only after it is locked. Otherwise another process could
+        # see it unlocked and remove the folder.
         fd, unnamed = tempfile.mkstemp(dir=self.path)
         self._lock = open(fd, "rb")  # noqa: SIM115 - it is held until `remove`
-        # a file system without locks: nobody else will remove it
+        # If the file system has no locks, the file keeps its random name, and other processes leave
+        # the folder alone.
         with contextlib.suppress(OSError):
             fcntl.flock(fd, fcntl.LOCK_EX)
             os.rename(unnamed, self.path / _lock_name())
 
     def remove(self) -> None:
-        """Remove the folder with all that is in it. A second call does nothing."""
+        """Remove the folder and its contents. A second call does nothing."""
         _remove(str(self.path))
         self._lock.close()
 
@@ -67,7 +71,8 @@ def remove_abandoned() -> None:
             os.path.join(glob.escape(place), f"{PREFIX}*", glob.escape(_lock_name()))
         ):
             folder = os.path.dirname(lock)
-            with contextlib.suppress(OSError):  # above all BlockingIOError: it is in use
+            # The usual error is BlockingIOError, which means that the folder is still in use.
+            with contextlib.suppress(OSError):
                 status = os.lstat(folder)
                 if stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid():
                     with open(lock, "r+b") as file:
@@ -76,15 +81,17 @@ def remove_abandoned() -> None:
 
 
 def _lock_name() -> str:
-    # Machines that share a home folder may not see each other's locks.
+    # The name includes the host, because machines that share a network drive may not see each
+    # other's locks.
     return f".lock-{os.uname().nodename}"
 
 
 def _places() -> list[str]:
-    """Return the folders in which a temporary folder may lie, in order of preference."""
+    """Return the possible locations for a temporary folder, in order of preference."""
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     usual = []
-    with contextlib.suppress(FileNotFoundError):  # all that it tries are full or read-only
+    # `gettempdir` fails if all the folders that it tries are full or read-only.
+    with contextlib.suppress(FileNotFoundError):
         usual = [tempfile.gettempdir()]
     return [
         place for place in dict.fromkeys([*usual, *ALTERNATIVES, cache]) if os.path.isabs(place)
@@ -92,13 +99,13 @@ def _places() -> list[str]:
 
 
 def _roomy_place() -> str:
-    """Return the first place that has at least half as much room as the best one."""
+    """Return the first location that has at least half as much free space as the best one."""
     rooms = {place: min(_free_bytes(place), AMPLE_BYTES) for place in _places()}
     return next(place for place, room in rooms.items() if 2 * room >= max(rooms.values()))
 
 
 def _free_bytes(place: str) -> int:
-    """Return how much this user can write there. The place itself need not exist yet."""
+    """Return the number of bytes that this user can write in `place`, which need not exist yet."""
     existing = place if os.path.exists(place) or place in ALTERNATIVES else os.path.dirname(place)
     try:
         status = os.statvfs(existing)
@@ -107,13 +114,15 @@ def _free_bytes(place: str) -> int:
     if not os.access(existing, os.W_OK | os.X_OK):
         return 0
     free = status.f_bavail * status.f_frsize
-    # btrfs counts no inodes
+    # Some file systems, such as btrfs, report no number of inodes.
     return min(free, status.f_favail * FILE_BYTES) if status.f_files else free
 
 
 def _remove(folder: str) -> None:
-    """Remove a folder, also its read-only parts. The lock goes last, so that a kill leaves no
-    orphan.
+    """Remove a folder, including its read-only parts.
+
+    The lock file is removed last. If this process is killed halfway, a later one can then finish
+    the job.
     """
     with contextlib.suppress(OSError, RecursionError):
         for parent, folders, _ in os.walk(folder):

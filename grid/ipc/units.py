@@ -1,4 +1,4 @@
-"""Sizes and durations as people type them, in options, headers and the API alike."""
+"""Parses the sizes and durations that users write in options, script headers and API calls."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ _POWERS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)(ms|s|m|h|d|w)?)", re.IGNORECASE)
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0, "": 1.0}
 BYTES_MAX = 1 << 60
-"""An exbibyte: more is a slip of the keyboard, and would not fit into messages."""
+"""The limit for sizes, one exbibyte. A larger size must be a typo, and might not fit into a
+message.
+"""
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that "4G", "512M", "1.5 GiB" or "4096" means. Raises ValueError."""
+    """Convert text such as "4G", "512M", "1.5 GiB" or "4096" to bytes. Raises ValueError."""
     match = _SIZE.fullmatch(text.strip())
     size = int(float(match[1]) * 1024 ** _POWERS[match[2].lower()]) if match else 0
     if not 0 < size < BYTES_MAX:
@@ -22,13 +24,14 @@ def parse_size(text: str) -> int:
 
 
 def parse_duration(text: str) -> float:
-    """Return the seconds that "90s", "24h", "1h30m", "500ms" or "90" means. Raises ValueError."""
+    """Convert text such as "90s", "24h", "1h30m", "500ms" or "90" to seconds. Raises ValueError."""
     rest = text.strip()
     total_s, position, parts = 0.0, 0, 0
     while match := _DURATION.match(rest, position):
         unit = (match[2] or "").lower()
         if unit == "" and (parts or match.end() != len(rest)):
-            break  # a number without a unit stands alone
+            # A number without a unit is valid only if it is the whole text.
+            break
         total_s += float(match[1]) * _SECONDS[unit]
         position = match.end()
         parts += 1

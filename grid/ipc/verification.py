@@ -1,4 +1,11 @@
-"""Definitions for `--verify` that commands, peers and workers share (docs/use/verification.md)."""
+"""Defines the modes, limits and flags of `--verify`, which commands, peers and workers share.
+
+With `--verify`, tasks run on the machines of several owners, and the results are compared. A peer
+(a machine's daemon) whose results keep agreeing becomes trusted, and after that only a sample of
+its results is checked. See docs/use/verification.md and `grid.scheduler.verify`.
+
+Results are sent in segments, each of which holds the pickled results of consecutive tasks.
+"""
 
 from __future__ import annotations
 
@@ -7,67 +14,76 @@ from typing import Final, NamedTuple
 
 QUORUM_MAX: Final = 9
 TRUST_RESULTS: Final = 32
-"""Valid results in a row that earn trust. A peer that spoils one in ten gets that far in 3 % of
-jobs.
+"""The number of consecutive correct results after which a peer is trusted. A peer that falsifies
+one result in ten reaches this number at the first try in 3 % of jobs.
 """
 SPOT_TRUST_RESULTS: Final = 3
-"""The same for spot checks: enough to catch a machine that is always wrong before its results are
-used.
+"""The number that replaces `TRUST_RESULTS` in the mode "spot". It is enough to catch a machine that
+is always wrong before its results are used.
 """
 TRUSTED_SHARE: Final = 0.125
-"""Of a trusted peer's results are still checked under a quorum: a liar tells 7 lies, on average,
-before one is.
+"""The fraction of a trusted peer's results that are still checked in the mode "quorum". A peer that
+starts to lie gets 7 wrong results through, on average, before one is checked.
 """
 BATCH_TASKS_MAX: Final = 512
-"""Results in one segment: their receipt takes 8 KiB."""
+"""The most results in one segment. The signed list of their hashes then takes 8 KiB."""
 PLAIN_BYTES_MAX: Final = 4 << 10
-"""A larger result has a segment to itself."""
-LEFT_BEHIND: Final = b"with --verify, what tasks leave in /tmp or ~ on other machines doesn't come home: use a relative path"
-"""A worker prints this, as it must be no part of a result. The leader puts it into the job's
-stderr.
+"""The largest result that may share a segment with other results."""
+LEFT_BEHIND: Final = (
+    b"with --verify, what tasks leave in /tmp or ~ on other machines doesn't come home: "
+    b"use a relative path"
+)
+"""A warning that a worker sends as printed text, because adding it to a result would change the
+result's hash. The peer that runs the script writes it to the job's stderr.
 """
 
 FLAGS_AT: Final = 3
-"""Where a segment has its flags. A worker adds the ones below, which are no part of a result's
-hash.
+"""The offset of the flags byte in a segment. A worker adds the flags below, which are left out when
+results are hashed.
 """
+# A task whose results differ is rerun under a probe, which watches for honest causes of the
+# difference. PROBED marks such a run, and each other flag marks one cause.
 PROBED, CLOCK, LOCAL, MACHINE, CHANCE, NUMERIC = 4, 8, 16, 32, 64, 128
 READS: Final = {
     CLOCK: "it reads the clock",
     MACHINE: "it reads process ids, addresses, or the machine's name, properties or network",
     CHANCE: "it uses threads, subprocesses, the order of a folder or unseeded random numbers",
 }
-"""What a probed task was seen to depend on. LOCAL (its machine's files or settings) and NUMERIC
-(code that rounds differently on other processors) seldom show in results: see `ruling.DOUBTS`.
+"""The causes that explain a difference, each with its wording for users. LOCAL (the task reads its
+machine's files or settings) and NUMERIC (it uses code whose rounding depends on the processor) are
+not listed, because they rarely affect results. See `grid.scheduler.verify.ruling.DOUBTS`.
 """
 PROBE_FLAGS: Final = PROBED | LOCAL | NUMERIC | sum(READS)
 
 
 class Mode(NamedTuple):
-    """`quorum` owners must agree on each result of a peer until `probation` in a row were valid,
-    and from then on about a `share` (0 to 1) of them.
-    """
+    """The rules by which a job's results are checked."""
 
     quorum: int
+    """The number of different owners whose machines must agree on a result that is checked."""
     share: float
+    """The fraction, from 0 to 1, of a trusted peer's results that are checked."""
     probation: int
+    """The number of consecutive correct results after which a peer is trusted. Until then, all its
+    results are checked.
+    """
 
     @property
     def is_spot(self) -> bool:
-        """Whether only a sample was asked for."""
+        """True for the mode "spot", in which the user asked only for a sample to be checked."""
         return self.probation < TRUST_RESULTS
 
 
 def parse_mode(text: str) -> Mode | None:
-    """Return the mode that the text names, None for "none". Raises ValueError."""
+    """Parse the value of `--verify`. Return None for "none" or "". Raises ValueError."""
     if text in ("", "none"):
         return None
-    if (found := re.fullmatch(r"spot:([0-9]{1,3}(?:\.[0-9]{1,6})?)%", text)) and 0 < float(
-        found[1]
-    ) <= 100:
+    found = re.fullmatch(r"spot:([0-9]{1,3}(?:\.[0-9]{1,6})?)%", text)
+    if found and 0 < float(found[1]) <= 100:
         return Mode(2, float(found[1]) / 100, SPOT_TRUST_RESULTS)
     if (found := re.fullmatch(r"quorum:([0-9])", text)) and 2 <= int(found[1]) <= QUORUM_MAX:
         return Mode(int(found[1]), TRUSTED_SHARE, TRUST_RESULTS)
     raise ValueError(
-        f"{text[:40]!r} is not none, spot:P% (P above 0, up to 100) or quorum:N (N from 2 to {QUORUM_MAX})"
+        f"{text[:40]!r} is not none, spot:P% (P above 0, up to 100) "
+        f"or quorum:N (N from 2 to {QUORUM_MAX})"
     )

@@ -1,14 +1,25 @@
-"""The local channel: frames between a peer and one child process (a driver or a worker), over a
-Unix stream.
+"""Defines the messages between a peer (each machine's daemon) and its child processes.
 
-A frame (see `frames.py`) has the msgpack of one message below as its header. Its body is opaque
-bytes: pickles that only children open, the peer never looks into them. Rules this file keeps:
+A child is either the *driver*, which runs a job's script, or a *worker*, which runs tasks. Each
+child talks to the peer over its own Unix socket. The messages use these terms:
 
-- no I/O and no third-party import but msgspec: user processes import it;
-- field order is the wire format: fields are only ever added at the end, with a default.
+- A *stage* is a group of tasks, such as those of one `grid.map`. Tasks are numbered from 0 within
+  their stage, and a range [lo, hi) includes lo but not hi.
+- A *segment* holds the pickled arguments, or the pickled results, of consecutive tasks.
+- A *bundle* is the range of tasks that a worker receives in one `Run` message.
+- A *blob* is a stored file that is named by its BLAKE3 hash, which is written in hex here.
+- The *spool* is a folder through which the peer and its children exchange large data.
 
-Indexes are task numbers in their stage, ranges are half open `[lo, hi)`, durations say their unit
-in their name.
+A task may itself call `grid.map`, which creates a *nested* stage. Its worker then sends and
+receives the same messages about that stage as the driver would.
+
+Each message is sent as the header of a frame (see `frames.py`). The frame's *body* holds raw bytes,
+usually pickles, which the peer never unpickles. A child's message with a field `id` is a request,
+which the peer answers with a `Reply` that has the same id.
+
+A running peer may start children of a newer release. Messages are encoded as arrays, so fields may
+only be added at the end, with a default. Users' processes import this module, so it must not import
+any third-party package except msgspec.
 """
 
 from __future__ import annotations
@@ -23,184 +34,276 @@ from grid import msgpack
 from grid.ipc.frames import Buffer as Buffer
 
 INLINE_BYTES_MAX = 1 << 20
-"""A body above this is written to the spool folder and named by `path` instead."""
+"""The largest body that is sent through the socket. A larger one is written to a file in the spool,
+and the message's `path` names that file.
+"""
 NAMES_SUFFIX = ".names"
-"""After a blob's hex name: the folder in the spool where children link it under its files'
-names.
+"""The suffix that, added to a blob's hash, names a folder of links to that blob. The links let a
+task open the blob under its original file names.
 """
 
 PROGRESS = struct.Struct("<qqqq")
-"""A worker's progress cell in shared memory: the running task or -1, its start (monotonic ns), its
-bundle's number, the last task that ended."""
+"""The layout of the shared memory in which a worker shows the peer its progress. The values are the
+running task (or -1), its start time in monotonic nanoseconds, its bundle's number, and the last
+task that ended.
+"""
 
 
 CALLS = 2
-"""A stage's `kind`: calls that are submitted one by one."""
+"""The value of `Stage.kind` for a stage whose calls are submitted one by one."""
 
 SAVES = "saves"
-"""In the reply to `Resume`: the job has a log, so its checkpoints are saved."""
+"""The text of the reply to `Resume` when the job has a log in which its checkpoints are saved."""
 
-# The kinds of `Failed`: what became of a task that has no result.
+# These are the values of `Failed.kind` for a task that was ended before it could return or raise.
 DIED = "died"
-"""Its worker process died. The task may not be to blame: it runs again, whatever the retries."""
+"""The task's worker process died. The task may not be the cause, so it runs again even if the user
+has asked for no retries.
+"""
 TIMEOUT = "timeout"
 MEMORY = "memory"
 
 Read = tuple[int, str, int, bool, tuple[str, ...]]
-"""A task, a blob's hex name, how many of its bytes the task reads, whether those are all, and hex
-ids of peers that have it."""
+"""A description of a blob that a task will read: the task's number, the blob's hash, the number of
+bytes read, whether that is the whole blob, and the hex ids of the peers that store it.
+"""
 RESERVED_BYTES = 1 << 44
-"""Added to the kernel's limit on memory, which counts address space: allocators and threads reserve
-several times what they use, and Rust aborts when it is refused. The peer still holds the worker to
-what it really uses.
+"""The amount that is added to a task's memory limit when the kernel enforces it. The kernel counts
+address space, of which allocators and threads reserve several times what they use, and Rust code
+aborts when a reservation fails. The peer separately limits the memory that the worker really uses.
 """
 
 
 class Message(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Base of all messages on the local channel."""
+    """The base class of all messages between a peer and its children."""
 
 
 class ToChild(Message, frozen=True):
-    """What a peer says to its children."""
+    """The base class of the messages that a peer sends to a child."""
 
 
 class FromChild(Message, frozen=True):
-    """What a child says to its peer."""
+    """The base class of the messages that a child sends to its peer."""
 
 
 class Options(Message, frozen=True):
-    """Options of one stage. None means: the job's default."""
+    """The options of one stage. A value of None selects the job's default."""
 
     retries: int | None = None
     task_timeout_s: float | None = None
     cpus: int | None = None
     memory_bytes: int | None = None
     tags: tuple[str, ...] = ()
+    """The labels, such as "gpu", that a machine must have to run the tasks."""
     pure: bool = True
+    """True if the tasks have no side effects, so that running extra copies of them is harmless."""
 
 
 class Walls(Message, frozen=True):
-    """What a process knows of its sandbox, to explain errors."""
+    """A description of the sandbox in which a child runs.
 
-    facades: tuple[str, ...]  # folders that hold only the way to what is shown
-    private: tuple[str, ...]  # the job's own, in place of the machine's: /tmp, the home
+    The description enforces nothing. The child uses it to explain errors and to track files.
+    """
+
+    facades: tuple[str, ...]
+    """Read-only folders that exist in the sandbox only as the parents of mounted paths."""
+    private: tuple[str, ...]
+    """Folders, such as /tmp and the user's home, that the sandbox replaces with the job's own."""
     network: bool
-    mounted: tuple[str, ...] = ()  # what lies in private folders, but is no part of them
-    id: str = ""  # which no other sandbox has
+    """True if the sandbox allows network access."""
+    mounted: tuple[str, ...] = ()
+    """Paths that are mounted inside the private folders, and so are not private themselves."""
+    id: str = ""
+    """A random id that distinguishes this sandbox from all others."""
 
 
 # ---- peer → child --------------------------------------------------------------------------------
 
 
 class Setup(ToChild, tag=1, frozen=True):
-    """First frame to every child: what it is and which job it serves."""
+    """The first message to every child, which gives the child its role and describes its job."""
 
-    role: str  # "driver" or "worker"
-    job: str  # hex
+    role: str
+    """Either "driver" or "worker"."""
+    job: str
+    """The job's id in hex."""
     job_name: str
-    peer: str  # hex
+    peer: str
+    """The id of this machine's peer in hex."""
     seed: int
-    script: str  # absolute path of the script in the job's code folder ("" for a connected driver)
+    script: str
+    """The script's absolute path. It may be empty for a job of `grid.connect()`."""
     argv: tuple[str, ...]
     workdir: str
-    spool: str  # folder on the blob store's disk for bodies that are too large for a frame
-    inputs: str = ""  # folder that holds (or will hold) the job's input files
+    """The folder in which the script starts."""
+    spool: str
+    """The folder for bodies that are too large for the socket. It is on the same disk as the
+    blobs.
+    """
+    inputs: str = ""
+    """The folder that holds, or will hold, the job's input files."""
     options: Options = Options()
+    """Unused. It remains so that the later fields keep their positions."""
     env: dict[str, str] = {}
+    """The environment variables that the child must set."""
     epoch: int = 1
-    name: str = ""  # the peer's name
-    replay: str = ""  # file: how an earlier run cut its maps (grid.ipc.segment_hints)
-    code: str = ""  # this process's own copy of the job's files; "": it works in the user's folders
-    # what is copied to `code`; for a connected driver: its folder's name in there
+    """The number of the job's current term of leadership. It rises when another peer takes over the
+    job.
+    """
+    name: str = ""
+    """The name of this machine's peer."""
+    replay: str = ""
+    """The path of a file that records how an earlier run of the script divided its tasks into
+    segments (see `segment_hints.py`), or "" on the first run.
+    """
+    code: str = ""
+    """The folder for this child's own copy of the job's files. It is empty if the child works
+    directly in the user's folders.
+    """
     picture: str = ""
-    shared_bytes: int = 0  # memory that a driver may share with the workers for large pages
-    left: tuple[str, ...] = ()  # folders that were not sent, relative to `workdir`
-    inherited: bytes = b""  # under `python job.py`: settings of the script's process
-    # the peer keeps prints; else it only shows those of long tasks while they run
+    """The folder with the job's files as they were submitted, which the child copies to `code`. For
+    the driver of `grid.connect()`, it is instead the path of the working folder within the job's
+    files.
+    """
+    shared_bytes: int = 0
+    """The amount of shared memory that a driver may use to pass large arguments to workers."""
+    left: tuple[str, ...] = ()
+    """Folders that the script may try to read but that were not sent with the job, relative to
+    `workdir`.
+    """
+    inherited: bytes = b""
+    """Under plain `python job.py`, the encoded settings of the script's process, which workers
+    adopt.
+    """
     logged: bool = True
-    # file: names of what lies beside the script at home and was not sent (JSON), relative to `code`
+    """True if the peer stores the text that tasks print. Otherwise the peer only shows the text of
+    long tasks while they run.
+    """
     unsent: str = ""
-    away: bool = False  # this is another machine than the submitter's
-    origin: str = ""  # hex: the peer that the job was submitted to
-    home: str = ""  # of this peer; "": it is an embedded one
-    walls: Walls | None = None  # None: this process is in no sandbox
-    lent: str = ""  # the read-only folder with the job's blobs; "": they are read in the store
-    verify: bool = False  # results will be compared task by task
-    sealed: tuple[str, ...] = ()  # the variables of `env` whose values are kept out of pickles
+    """The path of a JSON file that lists the files next to the script that were not sent with the
+    job. The names in it are relative to `code`.
+    """
+    away: bool = False
+    """True if this is not the machine from which the job was submitted."""
+    origin: str = ""
+    """The hex id of the peer to which the job was submitted."""
+    home: str = ""
+    """The folder in which this machine's peer keeps its state. It is empty for the temporary peer
+    that plain `python job.py` starts.
+    """
+    walls: Walls | None = None
+    """The description of the child's sandbox, or None if the child is not in a sandbox."""
+    lent: str = ""
+    """The read-only folder in which the peer links blobs for a sandboxed child. It is empty if the
+    child reads the peer's blob store directly.
+    """
+    verify: bool = False
+    """True if results will be compared between machines, task by task (`--verify`)."""
+    sealed: tuple[str, ...] = ()
+    """The names of the secret variables in `env`, whose values must be kept out of pickles."""
 
 
 class Function(ToChild, tag=2, frozen=True):
-    """To a worker, once, before the first Run that names it. body: the pickled function `fn`."""
+    """Sends a worker the pickled function numbered `fn` as the body, before the first `Run` of
+    it.
+    """
 
     fn: int
 
 
 class Forget(ToChild, tag=16, frozen=True):
-    """To a worker: no Run names the function `fn` any more."""
+    """Notifies a worker that no further `Run` will use the function numbered `fn`."""
 
     fn: int
 
 
 class LimitMemory(ToChild, tag=18, frozen=True):
-    """Have the kernel refuse the worker's next tasks more than `size` bytes; 0 means no limit."""
+    """Orders a worker to have the kernel limit its next tasks to `size` bytes, or 0 for no
+    limit.
+    """
 
     size: int
 
 
 class Run(ToChild, tag=3, frozen=True):
-    """Run tasks [lo, hi) of a stage; body (or the file at path): one segment whose first item is
-    task `first`.
+    """Orders a worker to run the tasks [lo, hi) of a stage with the function numbered `fn`.
 
-    A worker answers with Done and Failed frames that together cover [lo, hi), except for what it
-    returns, exactly once; the last of them is `final`.
+    The body is one segment of arguments. The worker reports each task exactly once, in `Done`,
+    `Failed` or `Returned`. The last `Done` or `Failed` of the bundle has `final` set.
     """
 
     bundle: int
+    """The number by which the worker's answers refer to this message."""
     stage: int
     fn: int
     first: int
+    """The number of the task whose arguments come first in the segment."""
     lo: int
     hi: int
     attempt: int = 0
+    """The number of earlier failed attempts to run these tasks."""
     path: str = ""
-    timed: bool = False  # a task's time is limited: the progress cell must say when each began
-    shared: bool = False  # path is shared memory: answer Unmapped, too
-    # this field and the next are unused, and keep the later ones in their places
+    """The file that holds the segment, if it is not in the body."""
+    timed: bool = False
+    """True if the tasks have a timeout. The worker must then record each task's start (see
+    `PROGRESS`).
+    """
+    shared: bool = False
+    """True if `path` is shared memory. The worker must then also answer with `Unmapped`."""
     reserved: int = -1
+    """Unused, like the next field. Both remain so that the later fields keep their positions."""
     reserved_too: int = 0
-    threads: int = 0  # that numerical libraries may start for a task; 0: any number
-    probe: bool = False  # results have differed: report what the tasks read that varies
-    checks_late: bool = False  # tasks may get a stored object unchecked: see `grid.api.ref_cache`
+    threads: int = 0
+    """The number of threads that numerical libraries may start for a task, or 0 for no limit."""
+    probe: bool = False
+    """True if the tasks' results have differed between machines. The worker must then report
+    whether the tasks read anything that varies, such as the clock.
+    """
+    checks_late: bool = False
+    """True if tasks may share one copy of an object from `grid.put`, which is checked for changes
+    only afterwards. See `grid.api.ref_cache`.
+    """
 
 
 class Result(ToChild, tag=4, frozen=True):
-    """To a driver or waiting worker: tasks [lo, hi) are done; body (or file): one result segment (a
-    list of values).
+    """Delivers the results of the tasks [lo, hi) to the child that created their stage.
 
-    The receiver owns the file at `path` for as long as the child lives (hard link or copy),
-    read-only. Ordered stages get their results in index order, others as they come.
+    The body is one segment of results. An ordered stage gets its results in the order of the tasks,
+    and any other stage gets them as they finish.
     """
 
     stage: int
     lo: int
     hi: int
     path: str = ""
-    skip: int = 0  # values of the segment before that of task lo; others may follow that of hi - 1
+    """The file that holds the segment, if it is not in the body. It is read-only, and belongs to
+    the child for as long as the child lives.
+    """
+    skip: int = 0
+    """The number of values in the segment that precede the result of task `lo`. The segment may
+    also have extra values at its end.
+    """
 
 
 class Failure(ToChild, tag=5, frozen=True):
-    """To a driver or waiting worker: a task failed for good. body: pickled exception, or empty."""
+    """Notifies the child that created a stage that a task has failed and will not be retried.
+
+    The body is the pickled exception, or empty.
+    """
 
     stage: int
     index: int
-    kind: str  # raised | died | timeout | memory | unpicklable | failed
+    kind: str
+    """One of "raised", "died", "timeout", "memory", "unpicklable" and "failed"."""
     type_name: str
     message: str
     traceback: str
 
 
 class Cancelled(ToChild, tag=6, frozen=True):
-    """To a driver or waiting worker: tasks of [lo, hi) that were not reported yet never will be."""
+    """Notifies the child that created a stage that the unreported tasks in [lo, hi) were
+    cancelled.
+    """
 
     stage: int
     lo: int
@@ -208,7 +311,11 @@ class Cancelled(ToChild, tag=6, frozen=True):
 
 
 class Reply(ToChild, tag=7, frozen=True):
-    """Answer to the request with this id. error: "" on success, else one line for the user."""
+    """The peer's answer to the request with this `id`.
+
+    `error` is empty on success, and otherwise is a one-line message for the user. Each request's
+    docstring gives the meaning of `text` and `path`.
+    """
 
     id: int
     error: str = ""
@@ -217,118 +324,149 @@ class Reply(ToChild, tag=7, frozen=True):
 
 
 class Throttle(ToChild, tag=9, frozen=True):
-    """To a producer: hold back (True) or resume (False) further pages of this stage."""
+    """Orders a child to pause sending a stage's tasks if `hold` is true, or else to resume."""
 
     stage: int
     hold: bool
 
 
 class Revoke(ToChild, tag=10, frozen=True):
-    """To a worker: return this bundle (answer: Returned) unless it was begun."""
+    """Asks a worker to give back a bundle with `Returned`, unless the worker has already started
+    it.
+    """
 
     bundle: int
 
 
 class Compare(ToChild, tag=11, frozen=True):
-    """To a replayed driver: which of the items [first, first + count) are the same although their
-    bytes differ?
+    """Asks the driver which tasks have the same arguments as in an earlier run of the script.
 
-    body: the recorded segment (its first `old_bytes` bytes), then the one that the driver has just
-    sent; both hold `count` items. The answer, Same, comes when it is known; other frames don't wait
-    for it.
+    When a script is rerun after a takeover, equal arguments may be pickled to different bytes, and
+    the peer cannot unpickle them to check. The body holds the recorded segment, of `old_bytes`
+    bytes, followed by the segment that the driver has just sent. Both hold the `count` tasks from
+    `first` on. The driver answers with `Same`, and may send other messages before that.
     """
 
-    id: int  # the asker's own number
-    stage: int  # the driver's own number for it
+    id: int
+    """The number that the peer has chosen for this question."""
+    stage: int
+    """The driver's own number for the stage."""
     first: int
     count: int
     old_bytes: int
 
 
 class Released(ToChild, tag=13, frozen=True):
-    """To a driver: the peer needs this shared memory no longer. reusable: no process maps it."""
+    """Notifies the driver that the peer is finished with the shared memory at `path`.
+
+    `reusable` is true if no other process still maps the memory, so that the driver may overwrite
+    it.
+    """
 
     path: str
     reusable: bool
 
 
 class Broken(ToChild, tag=17, frozen=True):
-    """To the driver of an embedded grid: no task can run. reason: one line for the user."""
+    """Notifies a script under plain `python job.py` that no task can run. `reason` is for the
+    user.
+    """
 
     reason: str
 
 
 class Printed(ToChild, tag=15, frozen=True):
-    """To a connected driver: task `index` of a stage (the peer's number) wrote body, whole lines.
-
-    `made_by`: the driver's number for that stage or, for a nested one, for the stage of the driver
-    from which it descends.
-    """
+    """Sends the driver of `grid.connect()` whole lines that a task has printed, as the body."""
 
     stage: int
+    """The peer's number for the task's stage."""
     index: int
+    """The task's number in that stage."""
     made_by: int
+    """The driver's own number for the stage. For a nested stage, it is the number of the driver's
+    stage from which the nested one descends.
+    """
 
 
 # ---- child → peer --------------------------------------------------------------------------------
 
 
 class Ready(FromChild, tag=20, frozen=True):
-    """First frame of every child."""
+    """The first message from every child, which reports that the child has started."""
 
     pid: int
-    python: str  # "3.11.7"
+    python: str
+    """The child's version of Python, such as "3.11.7"."""
 
 
 class Define(FromChild, tag=21, frozen=True):
-    """body: a pickled function; `fn` is the child's own number for it, used by its stages."""
+    """Sends the peer a pickled function as the body, before any `Stage` that uses it."""
 
     fn: int
-    name: str  # qualified name, for people
-    same: bytes = b""  # 32 bytes that name it in every run of the script; b"": its hash does
+    """The number that the child has chosen for the function."""
+    name: str
+    """The function's qualified name, which is shown to users."""
+    same: bytes = b""
+    """A 32-byte id of the function that is the same in every run of the script. It is empty if the
+    hash of the pickle can serve as that id.
+    """
 
 
 class Stage(FromChild, tag=22, frozen=True):
-    """A stage opens. Stage numbers are the child's own, from 0; the peer maps those of nested
-    calls.
-
-    For a nested stage `parent_stage` and `parent_index` are the running task's, as given in its
-    Run; the driver's stages have parent_stage = -1. `kind` is that of all its segments (see
-    `serialize`): 0 one argument per item, 1 a tuple of arguments, 2 submitted calls.
+    """Opens a stage whose tasks call the function numbered `fn`. The tasks follow in `Page`
+    messages.
     """
 
     stage: int
+    """The child's own number for the stage, counted from 0. The peer renumbers nested stages."""
     fn: int
     name: str
     ordered: bool
+    """True if the results must be delivered in the order of the tasks."""
     options: Options = Options()
     parent_stage: int = -1
+    """The stage of the task that opens this nested stage, as given in `Run`, or -1 for the
+    driver.
+    """
     parent_index: int = -1
+    """The number of the task that opens this nested stage, or -1 for the driver."""
     kind: int = 0
+    """The form of each task's arguments: 0 for a single argument, 1 for a tuple of arguments, and 2
+    for a submitted call. See `segment_format.py`.
+    """
 
 
 class Page(FromChild, tag=23, frozen=True):
-    """Consecutive tasks of a stage, from index `first`; body (or file): the segments' bytes one
-    after the other.
+    """Sends the peer the arguments of consecutive tasks of a stage, starting with task `first`.
 
-    counts[i] tasks and lengths[i] bytes make segment i; refs[i] names (hex BLAKE3) the blobs its
-    tasks will read, so that they can be fetched before it runs. `final` closes the stage: no page
-    follows this one, which may be empty.
+    The body holds several segments, one after the other.
     """
 
     stage: int
     first: int
     counts: tuple[int, ...]
+    """The number of tasks in each segment."""
     lengths: tuple[int, ...]
+    """The size of each segment in bytes."""
     refs: tuple[tuple[str, ...], ...] = ()
+    """The blobs that each segment's tasks will read, so that they can be downloaded in advance."""
     path: str = ""
+    """The file that holds the segments, if they are not in the body."""
     final: bool = False
-    shared: bool = False  # path is shared memory, which the driver keeps until it is Released
-    reads: tuple[Read, ...] = ()  # so that tasks can run where their data is
+    """True for the stage's last page, which may be empty."""
+    shared: bool = False
+    """True if `path` is shared memory, which the driver must keep until it receives `Released`."""
+    reads: tuple[Read, ...] = ()
+    """The blobs that individual tasks will read, so that the tasks can run where their data is
+    stored.
+    """
 
 
 class Cancel(FromChild, tag=25, frozen=True):
-    """Tasks [lo, hi) are no longer wanted; hi = -1: nor any after them. `reason` is for people."""
+    """Cancels the tasks [lo, hi) of a stage, or all from `lo` on if `hi` is -1.
+
+    `reason` is shown to users.
+    """
 
     stage: int
     lo: int = 0
@@ -337,14 +475,20 @@ class Cancel(FromChild, tag=25, frozen=True):
 
 
 class Consumed(FromChild, tag=26, frozen=True):
-    """The reader took this many bytes of results, so the peer may send as many more."""
+    """Reports that the child has read `size` bytes of a stage's results, so the peer may send
+    more.
+    """
 
     stage: int
     size: int
 
 
 class Done(FromChild, tag=27, frozen=True):
-    """Worker: tasks [lo, hi) of a bundle are done. body (or file): one result segment."""
+    """A worker's report that the tasks [lo, hi) of a bundle have succeeded.
+
+    The body, or the file at `path`, is one segment of results. `final` marks the bundle's last
+    report.
+    """
 
     bundle: int
     lo: int
@@ -355,7 +499,11 @@ class Done(FromChild, tag=27, frozen=True):
 
 
 class Failed(FromChild, tag=28, frozen=True):
-    """Worker: task `index` of a bundle failed. body: pickled exception, or empty."""
+    """A worker's report that the task numbered `index` has failed.
+
+    The body is the pickled exception, or empty. `kind` is as in `Failure`, and `final` marks the
+    bundle's last report.
+    """
 
     bundle: int
     index: int
@@ -368,7 +516,7 @@ class Failed(FromChild, tag=28, frozen=True):
 
 
 class Print(FromChild, tag=29, frozen=True):
-    """Worker: the task wrote body to its stdout (1) or stderr (2)."""
+    """Sends the peer text, as the body, that a task wrote to stdout (`fd` 1) or stderr (`fd` 2)."""
 
     stage: int
     index: int
@@ -376,124 +524,165 @@ class Print(FromChild, tag=29, frozen=True):
 
 
 class Waiting(FromChild, tag=30, frozen=True):
-    """Worker: the task waits for calls of its own (True) or goes on: its slot is free meanwhile."""
+    """Reports that a worker's task has started (`blocked`) or stopped waiting for a nested stage.
+
+    The peer may run another task in its place while it waits.
+    """
 
     blocked: bool
 
 
 class Put(FromChild, tag=31, frozen=True):
-    """Store body (or adopt the file at path) as a blob; Reply.text is its hex BLAKE3."""
+    """Asks the peer to store the body, or the file at `path`, as a blob. `Reply.text` is its
+    hash.
+    """
 
     id: int
     path: str = ""
 
 
 class Fetch(FromChild, tag=32, frozen=True):
-    """Make this blob readable here; Reply.path is a read-only file that stays for the job.
+    """Asks the peer to make the blob with the hash `ref` readable on this machine.
 
-    With `into`, only `length` bytes from `offset` on are wanted. Unless the whole blob is at hand,
-    they are written to that new file in the spool folder, which Reply.path then names and the child
-    owns.
+    `Reply.path` is a read-only file that lasts as long as the job.
     """
 
     id: int
     ref: str
     size: int
-    holders: tuple[str, ...] = ()  # hex ids of peers to ask first
+    holders: tuple[str, ...] = ()
+    """The hex ids of the peers from which to try downloading the blob first."""
     offset: int = 0
     length: int = 0
     into: str = ""
-    name: str = ""  # the blob is lent already (`Setup.lent`), and wanted under this name, too
+    """The name of a new file in the spool, if only `length` bytes from `offset` on are needed.
+    Unless the whole blob is already here, the peer writes those bytes to that file. `Reply.path`
+    then names the file, and the child owns it.
+    """
+    name: str = ""
+    """A file name under which to link a blob that is already in the folder `Setup.lent`."""
 
 
 class Discard(FromChild, tag=47, frozen=True):
-    """Driver: nothing will read these blobs (hex), each of which undoes one Put. No answer."""
+    """Notifies the peer that the driver will not read these blobs again. There is no reply.
+
+    Each entry undoes one `Put` of that blob.
+    """
 
     blobs: tuple[str, ...]
 
 
 class OpenInput(FromChild, tag=33, frozen=True):
-    """Make an input file readable here, by its name in the manifest; Reply.path is its path."""
+    """Asks the peer to make the input file `name` readable on this machine, at `Reply.path`.
+
+    The name is the one that the reply to `ListInputs` gives.
+    """
 
     id: int
     name: str
 
 
 class ListInputs(FromChild, tag=34, frozen=True):
-    """Reply.path names a file with the job's input manifest: a JSON list of [name, size]."""
+    """Asks for the job's input files. `Reply.path` is a file with a JSON list of [name, size,
+    ...].
+    """
 
     id: int
 
 
 class Files(FromChild, tag=60, frozen=True):
-    """The body is a request about grid:// (`file_requests.py`); Reply.text is the answer."""
+    """Carries a request to the grid:// file system as the body (see `file_requests.py`).
+
+    `Reply.text` is the answer.
+    """
 
     id: int
 
 
 class CountSlots(FromChild, tag=39, frozen=True):
-    """Reply.text says how many slots the peers have that answer."""
+    """Asks how many tasks the reachable peers can run at once. `Reply.text` is that number."""
 
     id: int
 
 
 class Need(FromChild, tag=61, frozen=True):
-    """The job needs this feature from now on. The Reply comes when it may be used."""
+    """Declares that the job uses an optional protocol feature. The reply comes once it may be
+    used.
+    """
 
     id: int
     feature: str
 
 
 class Resume(FromChild, tag=45, frozen=True):
-    """Driver: a loop begins. Reply.path names a file with its last checkpoint's body, if any."""
+    """Reports that the script has called `grid.resume`, which starts a loop with checkpoints.
+
+    If the loop has a saved checkpoint, `Reply.path` is a file with the body of the last one.
+    """
 
     id: int
 
 
 class Checkpoint(FromChild, tag=46, frozen=True):
-    """Driver: body replaces all since the last Resume. Functions are defined anew after it."""
+    """Asks the peer to save the script's state, which is the body.
+
+    In the job's log, the state replaces all calls since the last `Resume`. Afterwards the driver
+    must send its functions again with `Define`.
+    """
 
     id: int
-    blobs: tuple[bytes, ...] = ()  # that body names
-    used: tuple[bytes, ...] = ()  # others that this process may yet use
+    blobs: tuple[bytes, ...] = ()
+    """The blobs that the saved state refers to."""
+    used: tuple[bytes, ...] = ()
+    """Other blobs that the running driver may still use, and that must therefore not be deleted."""
 
 
 class Returned(FromChild, tag=35, frozen=True):
-    """Worker: the tasks from `lo` on (-1: all) of a bundle go back, none of which was begun: it was
-    revoked, or takes too long.
+    """Gives back the unstarted tasks of a bundle, because it was revoked or is taking too long.
 
-    `elapsed_us`: time spent so far on the tasks before them that are not reported yet. If there are
-    none, this ends the bundle.
+    If the worker has already reported all earlier tasks of the bundle, this message ends the
+    bundle.
     """
 
     bundle: int
     lo: int = -1
+    """The first task that is given back, or -1 for the whole bundle."""
     elapsed_us: int = 0
+    """The time spent so far on the bundle's earlier tasks that have not been reported yet."""
 
 
 class Same(FromChild, tag=36, frozen=True):
-    """Driver: the answer to a Compare: the ranges [lo, hi) of items that are the same."""
+    """The driver's answer to `Compare`, with the ranges [lo, hi) of tasks whose arguments are
+    equal.
+    """
 
     id: int
     ranges: tuple[tuple[int, int], ...] = ()
 
 
 class Unmapped(FromChild, tag=37, frozen=True):
-    """Worker: a `shared` bundle is over. clean: this process maps its arguments no longer."""
+    """Reports that a worker has finished a bundle whose arguments were in shared memory.
+
+    `clean` is true if the worker has unmapped that memory.
+    """
 
     bundle: int
     clean: bool
 
 
 class Tainted(FromChild, tag=49, frozen=True):
-    """The worker ends, because one task may have seen another's change to a stored object.
+    """Reports that a worker is exiting because a task has changed a shared object from `grid.put`.
 
-    The tasks that it has not reported must run again, without `Run.checks_late`.
+    Another task may have seen the change. The worker's unreported tasks must therefore run again,
+    without `Run.checks_late`.
     """
 
 
 class Unlink(FromChild, tag=48, frozen=True):
-    """Remove the file of a Result: in the sandbox its folder is read-only. No answer."""
+    """Asks the peer to delete the file of a `Result`. There is no reply.
+
+    A sandboxed child cannot delete the file itself, because the folder is read-only there.
+    """
 
     path: str
 
