@@ -25,14 +25,14 @@ KINDS = """
 # verify = "spot:100%"
 # ///
 import dataclasses, pathlib, random, grid
-from grid.api.folders import outside
+from grid.api.folders import outside_writes
 
 @dataclasses.dataclass
 class Point:
     x: int
 
 def make(n):
-    if outside.current.hold("/tmp/stray.log"):  # only in a sandbox
+    if outside_writes.current.hold("/tmp/stray.log"):  # only in a sandbox
         with open("/tmp/stray.log", "a") as log:
             print(n, file=log)
     if n == 7:
