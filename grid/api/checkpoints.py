@@ -200,7 +200,7 @@ class Loop:
         if self._saves and size > INLINE_BYTES_MAX:
             blobs.append(session.requests.put(parts, size))
             parts = [pickle.dumps((blobs[-1], size))]
-        layers = folder.current.sent.blobs() if folder.current is not None else []
+        layers = folder.current.layer_builder.blobs() if folder.current is not None else []
         lists = [
             tuple(map(bytes.fromhex, dict.fromkeys(names))) for names in (blobs, [*used, *layers])
         ]

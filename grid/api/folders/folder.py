@@ -85,7 +85,7 @@ class Folder:
     def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
         """Copy `base_snapshot` into the folder `root`. Raises OSError."""
         self.copy = LocalCopy(root, base_snapshot, worker)
-        self.sent = LayerBuilder(self.copy)
+        self.layer_builder = LayerBuilder(self.copy)
         """The builder of the layers that are sent with this process's own calls."""
         self._base = dict(self.copy.first)
         """The state that each file must have at the start of a task, by name."""
@@ -387,7 +387,7 @@ class Folder:
         self._locks.close()
         sqlite_wal.lock(self._logs, self._locks)
         self.copy.settle()
-        self.sent.begin(self._base, self._layers)
+        self.layer_builder.begin(self._base, self._layers)
 
     # ---- deferred files: large files of the caller that are downloaded on demand ----
 
@@ -551,10 +551,10 @@ class _Aspect:
     name = "folder"
 
     def capture(self) -> Any:
-        return None if current is None else current.sent.capture() or None
+        return None if current is None else current.layer_builder.capture() or None
 
     def changed(self, state: Any) -> bool:
-        return current is not None and current.sent.changed(state or ())
+        return current is not None and current.layer_builder.changed(state or ())
 
     def enter(self, state: Any) -> None:
         if current is not None:

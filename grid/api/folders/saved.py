@@ -68,7 +68,7 @@ class SavedFiles:
 
     def __init__(self, folder: Folder) -> None:
         self._copy = folder.copy
-        self._layer_builder = folder.sent
+        self._layer_builder = folder.layer_builder
         self._private_before = list(outside_writes.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so that unchanged files aren't read

@@ -153,7 +153,7 @@ def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_bef
                 caller.copy.arrivals.make([Change("made/result", WHOLE, 0o644, b"1")], (0, 0))
             else:
                 (Path(caller.copy.root) / "own").write_text("2")
-            found.append(written(caller.sent.capture()))
+            found.append(written(caller.layer_builder.capture()))
         return found
 
     nothing, own = names("first", "rw")

@@ -82,7 +82,7 @@ def test_worker_finds_the_folder_of_any_call_and_its_changes_reach_the_caller(
     for _ in range(40):
         for _ in range(rng.randrange(8)):
             change_something(caller.copy.root, rng)
-        calls.append((caller.sent.capture(), contents(caller.copy.root)))
+        calls.append((caller.layer_builder.capture(), contents(caller.copy.root)))
         layers, expected = rng.choice(calls[-4:])
         assert len(layers) <= 6
         worker.enter(layers)
@@ -105,14 +105,14 @@ def test_calls_do_not_look_at_the_files_that_earlier_calls_have_left(
     (old := Path(caller.copy.root, "out/old")).mkdir(parents=True)
     for i in range(1000):
         (old / str(i)).touch()
-    worker.enter(caller.sent.capture())
+    worker.enter(caller.layer_builder.capture())
     looked_at, state_of = [], changes.state_of
     monkeypatch.setattr(changes, "state_of", lambda path: looked_at.append(path) or state_of(path))
     for i in range(2 * sent.LAYERS_MAX):
         os.mkdir(f"{worker.copy.root}/out/{i}")
         Path(worker.copy.root, f"out/{i}/result").touch()
         caller.copy.arrivals.make(worker.take(), (i, 0))
-        worker.enter(caller.sent.capture())
+        worker.enter(caller.layer_builder.capture())
     assert looked_at
     assert not [path for path in looked_at if "/old/" in path]
     assert contents(worker.copy.root) == contents(caller.copy.root)
