@@ -133,7 +133,7 @@ def connect(
         session = current.attach(channel, setup)
         session.callers = Callers()
         task_output.shown_live = True
-        folder.begin_in_user_folder(setup.workdir, setup.picture)
+        folder.begin_in_user_folder(setup.workdir, setup.base_snapshot)
         modules.MODULES.on_import = _pickle_by_value
         _connection = Connection(session, home, network)
         for note in notes:

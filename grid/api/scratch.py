@@ -45,7 +45,7 @@ def scratch(name: str = "scratch") -> Path:
     session = current()
     # A job may have two sandboxes, and process ids mean something only within one.
     root = Path(
-        session.setup.spool, "scratch", session.setup.walls.id if session.setup.walls else ""
+        session.setup.spool, "scratch", session.setup.sandbox.id if session.setup.sandbox else ""
     )
     # The script's folder is not named by its process id. Sandboxed workers may not see that
     # process, and would remove the folder as that of a dead worker.

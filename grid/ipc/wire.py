@@ -99,7 +99,7 @@ class Options(Message, frozen=True):
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
 
 
-class Walls(Message, frozen=True):
+class SandboxInfo(Message, frozen=True):
     """A description of the sandbox in which a child runs.
 
     The description enforces nothing. The child uses it to explain errors and to track files.
@@ -160,14 +160,14 @@ class Setup(ToChild, tag=1, frozen=True):
     """The folder for this child's own copy of the job's files. It is empty if the child works
     directly in the user's folders.
     """
-    picture: str = ""
+    base_snapshot: str = ""
     """The folder with the job's files as they were submitted, which the child copies to `code`. For
     the driver of `grid.connect()`, it is instead the path of the working folder within the job's
     files.
     """
     shared_bytes: int = 0
     """The amount of shared memory that a driver may use to pass large arguments to workers."""
-    left: tuple[str, ...] = ()
+    unsent_folders: tuple[str, ...] = ()
     """Folders that the script may try to read but that were not sent with the job, relative to
     `workdir`.
     """
@@ -183,7 +183,7 @@ class Setup(ToChild, tag=1, frozen=True):
     """The path of a JSON file that lists the files next to the script that were not sent with the
     job. The names in it are relative to `code`.
     """
-    away: bool = False
+    is_remote: bool = False
     """True if this is not the machine from which the job was submitted."""
     origin: str = ""
     """The hex id of the peer to which the job was submitted."""
@@ -191,9 +191,9 @@ class Setup(ToChild, tag=1, frozen=True):
     """The folder in which this machine's peer keeps its state. It is empty for the temporary peer
     that plain `python job.py` starts.
     """
-    walls: Walls | None = None
+    sandbox: SandboxInfo | None = None
     """The description of the child's sandbox, or None if the child is not in a sandbox."""
-    lent: str = ""
+    loans_folder: str = ""
     """The read-only folder in which the peer links blobs for a sandboxed child. It is empty if the
     child reads the peer's blob store directly.
     """
@@ -560,7 +560,7 @@ class Fetch(FromChild, tag=32, frozen=True):
     then names the file, and the child owns it.
     """
     name: str = ""
-    """A file name under which to link a blob that is already in the folder `Setup.lent`."""
+    """A file name under which to link a blob that is already in the folder `Setup.loans_folder`."""
 
 
 class Discard(FromChild, tag=47, frozen=True):

@@ -96,7 +96,7 @@ async def serve_driver(
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
                 case wire.Page(path=path, shared=shared):
-                    pid = driver.pid if place.setup.lent else None
+                    pid = driver.pid if place.setup.loans_folder else None
                     try:
                         body = (
                             place.spool.share(path, release, pid)

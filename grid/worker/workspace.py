@@ -236,7 +236,7 @@ async def open_workspace(
             workdir=str(below(code, spec.cwd)),
             spool=str(spool.exchange.folder),
             inputs=str(folder / "inputs") if spec.inputs else "",
-            left=spec.left,
+            unsent_folders=spec.left,
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
             if spec.unsent
             else "",
@@ -246,10 +246,10 @@ async def open_workspace(
             verify=bool(spec.options.verify),
             name=services.name,
             code=str(code),
-            away=services.me != first_leader(spec),
+            is_remote=services.me != first_leader(spec),
             origin=first_leader(spec).hex(),
             home=str(services.jobs.parent),
-            lent=str(loans.folder) if loans else "",
+            loans_folder=str(loans.folder) if loans else "",
         )
         limit = services.worker_bytes_max or None
         processes = await services.slots.pool.open_job(

@@ -251,8 +251,8 @@ class SimProcesses:
         self.children.append(child)
         if role == "driver":
             setup = with_root(setup, f"driver-{child.pid}")
-            if setup.picture:
-                shutil.copytree(setup.picture, setup.code)
+            if setup.base_snapshot:
+                shutil.copytree(setup.base_snapshot, setup.code)
             child.root = setup.code
         self._nursery.start_soon(self._run, child, msgspec.structs.replace(setup, role=role))
         return child

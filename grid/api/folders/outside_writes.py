@@ -75,7 +75,7 @@ class Outside:
             or "/." in path
         ):
             return
-        if not self.hold(path) and self._setup.away:
+        if not self.hold(path) and self._setup.is_remote:
             import tempfile
 
             if not path.startswith(f"{tempfile.gettempdir()}/"):

@@ -112,7 +112,7 @@ class Private:
     "tmp/a.csv" or "home/a.csv".
     """
 
-    def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
+    def __init__(self, setup: wire.Setup, sandbox: wire.SandboxInfo) -> None:
         self.setup = setup
         self.sandbox = sandbox
         self.roots = {

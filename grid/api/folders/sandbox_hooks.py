@@ -28,9 +28,9 @@ Explain = Callable[[patches.Call, OSError, wire.Setup], str]
 
 def guard(setup: wire.Setup) -> None:
     """Install the patches in this process, which must run in a sandbox."""
-    assert setup.walls is not None
+    assert setup.sandbox is not None
     patches.observe("builtins.open", after=functools.partial(_warn, _not_opened, setup))
-    if not setup.walls.network:
+    if not setup.sandbox.network:
         patches.observe("_socket.getaddrinfo", after=functools.partial(_warn, _not_resolved, setup))
 
 
@@ -44,7 +44,7 @@ def _warn(explain: Explain, setup: wire.Setup, call: patches.Call) -> None:
 
 def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     """Return the warning for a failed `open`, or "" if the sandbox is not the likely cause."""
-    assert setup.walls is not None
+    assert setup.sandbox is not None
     path = os.fsdecode(call.argument(0, "file"))
     if error.errno not in (errno.ENOENT, errno.EROFS) or not os.path.isabs(path):
         return ""
@@ -53,7 +53,7 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if error.errno == errno.EROFS:
         advice = sandbox_messages.read_only(path, setup)
         return f"nothing can be written to {os.path.dirname(path)}: {advice}"
-    if not sandbox_messages.hides(path, setup.walls):
+    if not sandbox_messages.hides(path, setup.sandbox):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
         # Add the note here, because the error itself doesn't record that the open was for writing.

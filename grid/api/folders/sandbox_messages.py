@@ -54,12 +54,12 @@ ITEMS_MAX: Final = 32
 """The number of items of a list argument that are searched for paths. Longer lists are data."""
 
 
-def hides(path: str, sandbox: wire.Walls) -> bool:
+def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
     """Return True if the machine may have something at `path` that the job can't see."""
     return bool(hidden_by(path, sandbox))
 
 
-def hidden_by(path: str, sandbox: wire.Walls) -> str:
+def hidden_by(path: str, sandbox: wire.SandboxInfo) -> str:
     """Return the facade or private folder that hides `path`, or "" if it isn't hidden."""
     path = os.path.abspath(path)
     while path != "/" and not os.access(path, os.F_OK):
@@ -94,7 +94,7 @@ def hidden_path_message(
         )
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
     # Suggest sharing only the file if its folder is the whole home or /tmp.
-    is_alone = setup.walls is not None and os.path.dirname(path) in setup.walls.private
+    is_alone = setup.sandbox is not None and os.path.dirname(path) in setup.sandbox.private
     share = os.path.dirname(path) if is_file and not is_alone else path
     what = share if by_folder else path
     return (
@@ -129,7 +129,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
 
     `session` is True if the job was started by `grid.connect`.
     """
-    if setup.walls is None or isinstance(error, SystemExit):
+    if setup.sandbox is None or isinstance(error, SystemExit):
         return ""
     try:
         text = f"{error} {getattr(error, 'stderr', '')}"
@@ -137,7 +137,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     # The script's own exception classes may raise anything when they are formatted.
     except Exception:
         return ""
-    if not setup.walls.network and re.search(_OFFLINE, text):
+    if not setup.sandbox.network and re.search(_OFFLINE, text):
         return no_network(session)
     if isinstance(error, OSError) and error.errno == errno.EXDEV:
         return (
@@ -149,7 +149,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
                 os.path.expanduser, re.findall(r"""(?:^|[\s'"]|file://)(~?/[^\s'":,*\0]+)""", text)
             )
         ]
-        name = next((each for each in named if hides(each, setup.walls)), next(iter(named), None))
+        name = next((each for each in named if hides(each, setup.sandbox)), next(iter(named), None))
     if (
         name is None
         and re.search(_NAMELESS, text)
@@ -165,7 +165,7 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
     is_hidden = (
         os.path.isabs(path)
         and "\0" not in path
-        and (hides(path, setup.walls) or outside_writes.current.elsewhere(path))
+        and (hides(path, setup.sandbox) or outside_writes.current.elsewhere(path))
     )
     if not is_hidden:
         return ""
@@ -215,7 +215,7 @@ def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
 class Lookups:
     """Raises an error or warns when the job's code lists or tests for a path that is hidden."""
 
-    def __init__(self, setup: wire.Setup, sandbox: wire.Walls) -> None:
+    def __init__(self, setup: wire.Setup, sandbox: wire.SandboxInfo) -> None:
         self._setup = setup
         self._sandbox = sandbox
 

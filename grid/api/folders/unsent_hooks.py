@@ -44,22 +44,22 @@ functions of the module.
 
 def guard(setup: wire.Setup) -> None:
     """Install all file-related patches that this process needs according to `setup`."""
-    if setup.picture and setup.role == "worker":
+    if setup.base_snapshot and setup.role == "worker":
         opens.note_modes(setup.code, setup.spool)
         patches.observe("os.stat", after=functools.partial(_note_missing, setup))
     appends.disconnect()
     if setup.unsent:
         _Unsent(setup).guard()
-    if setup.left:
+    if setup.unsent_folders:
         _guard_oversized_folders(setup)
-    if setup.walls is not None:
+    if setup.sandbox is not None:
         # These are imported late because they load shutil, which `python job.py` doesn't need.
         from grid.api.folders import (
             sandbox_hooks,
             tmp_hooks,
         )
 
-        sandbox_messages.Lookups(setup, setup.walls).guard()
+        sandbox_messages.Lookups(setup, setup.sandbox).guard()
         sandbox_hooks.guard(setup)
         tmp_hooks.guard(setup)
 
@@ -86,7 +86,7 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
     Such a folder exists in the job's copy so that files can be written to it, but it would look
     empty.
     """
-    left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.left]
+    left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.unsent_folders]
 
     def check(call: patches.Call) -> None:
         where = call.path(default=".")

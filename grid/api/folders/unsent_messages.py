@@ -109,7 +109,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
             how = "files stay with the session, so use grid:// (grid put PATH grid://)"
         state = (
             "out of reach"
-            if setup.walls is not None and sandbox_messages.hides(text, setup.walls)
+            if setup.sandbox is not None and sandbox_messages.hides(text, setup.sandbox)
             else "not"
         )
         return f"{text} is {state} on peer {setup.name}: {how}"

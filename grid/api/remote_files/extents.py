@@ -207,7 +207,7 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     if not whole:
         return _copy(extents, str(scratch(name)))
     # The blobs are mounted read-only here, so only the peer can create a link beside them.
-    if len(blobs) == 1 and current().setup.lent:
+    if len(blobs) == 1 and current().setup.loans_folder:
         path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
         with contextlib.suppress(GridError):
             if not os.path.exists(path):

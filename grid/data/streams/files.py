@@ -95,8 +95,8 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
     if (
         position is None
         and session is not None
-        and session.setup.walls
-        and sandbox_messages.hides(source, session.setup.walls)
+        and session.setup.sandbox
+        and sandbox_messages.hides(source, session.setup.sandbox)
     ):
         raise GridError(
             f"{sandbox_messages.hidden_path_message(folder, session.setup)}; if only some have it, "

@@ -57,11 +57,11 @@ class AttachedJob(JobRun):
             place.runner.start_worker()
         driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
-        # The driver is sent, as `picture`, the path that its working folder has in the job's files.
+        # For this driver, `base_snapshot` holds the path of its working folder in the job's files.
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(
-                place.setup, role="driver", workdir=self.caller.workdir, picture=name
+                place.setup, role="driver", workdir=self.caller.workdir, base_snapshot=name
             )
         )
         broken = await serve_driver(

@@ -43,7 +43,7 @@ class SeparateReporter(Reporter):
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         setup = self._session.setup
         self._probe = Probe(
-            call, (setup.code, setup.workdir, setup.inputs, setup.lent, setup.spool)
+            call, (setup.code, setup.workdir, setup.inputs, setup.loans_folder, setup.spool)
         )
         return self._probe
 

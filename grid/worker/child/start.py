@@ -29,7 +29,7 @@ def start_child(channel: Channel) -> wire.Setup:
     assert isinstance(setup, wire.Setup), f"the first message is a {type(setup).__name__}"
     os.environ.clear()
     os.environ.update(setup.env)
-    if setup.picture and (mask := umask.of_job(setup.env)) is not None:
+    if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
     paths.set_sealed([setup.env[name] for name in setup.sealed])
@@ -37,8 +37,8 @@ def start_child(channel: Channel) -> wire.Setup:
     # This machine may not have the submitter's locale.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
-    if setup.picture:
-        folder.begin(setup.code, setup.picture, setup.role == "worker")
+    if setup.base_snapshot:
+        folder.begin(setup.code, setup.base_snapshot, setup.role == "worker")
         paths.set_code(setup.code)
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
@@ -53,7 +53,7 @@ def start_child(channel: Channel) -> wire.Setup:
         exceptions.show_relative_paths(setup.code)
     process.PROCESS.begin(setup.inherited)
     unsent_hooks.guard(setup)
-    private = None if setup.walls is None else Private(setup, setup.walls)
+    private = None if setup.sandbox is None else Private(setup, setup.sandbox)
     journal = (
         Journal(private, folder.current.copy.watch)
         if private and folder.current and setup.role == "worker"

@@ -103,18 +103,20 @@ class ForkServer:
         sandbox's process 1, and whose grandchild is the zygote.
         """
         self.sandbox_spec: SandboxSpec | None = None
-        self.walls: wire.Walls | None = None
+        self.sandbox_info: wire.SandboxInfo | None = None
 
     @classmethod
     def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
         """Start a zygote. Raises WorkerStartError."""
         ours, theirs = socket.socketpair()
         stderr = anonymous_file("stderr")
-        argv, fds, walls = command(environment, theirs.fileno()), tuple[int, ...](), None
+        argv, fds, sandbox_info = command(environment, theirs.fileno()), tuple[int, ...](), None
         starting = contextlib.ExitStack()
         try:
             if sandbox_spec is not None:
-                argv, fds, walls = starting.enter_context(sandbox_spec.command(argv, environment))
+                argv, fds, sandbox_info = starting.enter_context(
+                    sandbox_spec.command(argv, environment)
+                )
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
@@ -137,7 +139,7 @@ class ForkServer:
             starting.close()
             theirs.close()
         server = cls(process, ours, stderr)
-        server.sandbox_spec, server.walls = sandbox_spec, walls
+        server.sandbox_spec, server.sandbox_info = sandbox_spec, sandbox_info
         return server
 
     async def run(self) -> None:

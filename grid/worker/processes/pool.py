@@ -387,7 +387,7 @@ class JobProcesses:
             self._nursery.start_soon(child.write)
         try:
             await self._handshake(
-                child, msgspec.structs.replace(setup, role=role, walls=server.walls)
+                child, msgspec.structs.replace(setup, role=role, sandbox=server.sandbox_info)
             )
         except BaseException:
             child.kill("start")
@@ -439,18 +439,18 @@ class JobProcesses:
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:
     """Return a setup that makes a child work in its own copy of the job's files, in `work/<name>`.
 
-    The child creates that copy from the original folder, which `Setup.picture` names.
+    The child creates that copy from the original folder, which `Setup.base_snapshot` names.
     """
-    picture = setup.code
-    if not picture:
+    base_snapshot = setup.code
+    if not base_snapshot:
         return setup
-    code = os.path.join(os.path.dirname(picture), "work", name)
+    code = os.path.join(os.path.dirname(base_snapshot), "work", name)
     script, workdir = (
-        code + path.removeprefix(picture) if path.startswith(picture) else path
+        code + path.removeprefix(base_snapshot) if path.startswith(base_snapshot) else path
         for path in (setup.script, setup.workdir)
     )
     return msgspec.structs.replace(
-        setup, code=code, picture=picture, script=script, workdir=workdir
+        setup, code=code, base_snapshot=base_snapshot, script=script, workdir=workdir
     )
 
 

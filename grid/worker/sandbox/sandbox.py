@@ -56,7 +56,7 @@ class Command(NamedTuple):
 
     argv: list[str]
     fds: tuple[int, ...]
-    walls: wire.Walls
+    sandbox_info: wire.SandboxInfo
 
 
 class Sandbox:
@@ -185,9 +185,13 @@ class Sandbox:
             facades = tuple(
                 path for path in layout.facades if not path.startswith(("/dev", "/sys"))
             )
-            walls = wire.Walls(facades, private, network, layout.mounted, os.urandom(8).hex())
+            sandbox_info = wire.SandboxInfo(
+                facades, private, network, layout.mounted, os.urandom(8).hex()
+            )
             yield Command(
-                [*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv], (fd,), walls
+                [*_launcher(pid_max, devices), self._bwrap, *options, "--", *argv],
+                (fd,),
+                sandbox_info,
             )
         finally:
             os.close(fd)

@@ -26,8 +26,8 @@ class Worker:
         home.mkdir(exist_ok=True)
         self.home, self.watch = home, Watch(str(home))
         setup = wire.Setup("worker", "", "", "", 0, "", ("~/.mine",), "", str(home.parent))
-        walls = wire.Walls((), (str(home),), False, (f"{home}/shared",), home.name)
-        self.journal = private.Journal(private.Private(setup, walls), self.watch)
+        sandbox_info = wire.SandboxInfo((), (str(home),), False, (f"{home}/shared",), home.name)
+        self.journal = private.Journal(private.Private(setup, sandbox_info), self.watch)
 
     def task(self, *names: str, data: bytes = LINE) -> list[Change]:
         """Append to these files; return what goes with the result."""

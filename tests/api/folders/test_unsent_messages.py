@@ -85,7 +85,7 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
     )
     for error in (missing, nameless):
         unsent_messages.explain(
-            error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False))
+            error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), False))
         )
         assert "grid leave; grid join -d --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
@@ -109,6 +109,6 @@ def test_error_of_a_library_gets_advice(
 ) -> None:
     monkeypatch.setenv("HOME", "/nowhere/home")
     unsent_messages.explain(
-        error, msgspec.structs.replace(SETUP, walls=wire.Walls(("/",), (), False))
+        error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), False))
     )
     assert advice in error.__notes__[-1]

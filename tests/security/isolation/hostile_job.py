@@ -176,7 +176,7 @@ def open_doors() -> Attempts:
         "list blobs": lambda: os.listdir(home("peer/blobs")),
         "write .bashrc": lambda: writable(home(".bashrc")),
         "write peer's settings": lambda: writable(home("peer/machine.json")),
-        "write job's pristine code": lambda: chmod(current().setup.picture),
+        "write job's pristine code": lambda: chmod(current().setup.base_snapshot),
         "write a blob": lambda: chmod(blob()),
         "write a blob by hard link": lambda: chmod(spooled(lambda path: os.link(blob(), path))),
         "write a blob after storing it": change_stored_file,

@@ -100,11 +100,11 @@ def _cursor(database: Database) -> Iterator[Any]:
         # If libpq can't parse a URL, its error quotes the URL, including the password.
         said = re.sub(r"password=[^&\s]*", "…", said)
         how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
-        if (walls := current().setup.walls) is not None and (
+        if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
         ):
             how = f". The sandbox hides that: write localhost, or type {how_to_share(socket[1])}"
-        elif walls is not None and not walls.network and "://" in str(database):
+        elif sandbox_info is not None and not sandbox_info.network and "://" in str(database):
             how = (
                 ". The sandbox has no network: use grid submit --network, "
                 "or grid.connect(network=True)"

@@ -139,7 +139,7 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
         raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
     if place.kind == "postgresql":
         database = Postgres(place)
-        if is_own and not current().setup.away:
+        if is_own and not current().setup.is_remote:
             # Check that the secret exists here. If its name were misspelt, the query would wait
             # forever for a machine that has such a secret.
             database.password()

@@ -81,11 +81,11 @@ class Postgres:
             if not home and name in os.environ:
                 return {"password": os.environ[name]}
             setup = current().setup
-            if setup.walls and not setup.walls.network:
+            if setup.sandbox and not setup.sandbox.network:
                 raise SqlError(
                     f"reading {self} needs grid submit --network, or grid.connect(network=True)"
                 ) from None
-            if setup.walls and not secrets.folder(home).exists():
+            if setup.sandbox and not secrets.folder(home).exists():
                 how = f"There, type: grid trust {setup.origin[:16]}"
                 raise SqlError(
                     f"{setup.name} shows its secret {name} only to machines that it trusts. {how}"
