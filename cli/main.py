@@ -40,7 +40,8 @@ EXIT_STATUS = (
 )
 SCRIPT_EXIT_STATUS = (
     "Exit status: the script's own (128+N if signal N ended it), or 2 incorrect usage, "
-    "124 timed out, 125 the grid failed or is unavailable, 130 Ctrl-C or cancelled."
+    "120 work was lost after the script's last line, 124 timed out, 125 the grid failed or this "
+    "machine's peer isn't running, 130 Ctrl-C or cancelled."
 )
 
 COMMANDS = {
