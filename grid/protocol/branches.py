@@ -189,7 +189,7 @@ def check_leader_proof(
         voter = peer_id(endorsement.key)
         if voter not in voters or voter in endorsed:
             raise RefusedError(
-                f"an endorsement by nobody in the list of voters, or twice by one: {voter.hex()[:8]}"
+                f"an endorsement by nobody among the voters, or twice by one: {voter.hex()[:8]}"
             )
         verify(
             endorsement.key,

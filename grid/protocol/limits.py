@@ -48,7 +48,7 @@ STEAL_TIMEOUT_S: Final = 5.0
 acknowledgement.
 """
 STEAL_BACKOFF_S: Final = 0.02
-"""The first pause after a request for tasks that brought none. It doubles with each failure."""
+"""The first pause after an unsuccessful request for tasks. It doubles with each further one."""
 STEAL_BACKOFF_S_MAX: Final = 1.0
 """The longest such pause, which limits how long a thief takes to find new tasks by itself."""
 STEAL_PARKED_S: Final = 0.25
