@@ -188,7 +188,7 @@ def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
 
 LATE_WRITE = """
 import grid
-from grid.api import fs
+from grid.api.remote_files import fs
 
 def work():
     gate()

@@ -124,7 +124,7 @@ grid.submit(int).result()
 """
 NO_PYTHON = """
 import grid
-from grid.api import launch
+from grid.api.session import launch
 origin = launch.origin()
 launch.origin = lambda: origin | {"flags": ["-c", "raise SystemExit('no worker')"]}
 grid.submit(int).result()

@@ -101,7 +101,7 @@ print(*noise)
 """
 CARELESS = """
 import grid
-from grid.api import fs
+from grid.api.remote_files import fs
 
 before = fs.glob("**")
 fs.write_bytes("lock", grid.context().peer.encode(), overwrite=False)
