@@ -26,11 +26,11 @@ from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
-"""The largest pack (see `Packs`) that is kept in memory. A correct peer's packs are half as
-large.
+"""The size of the largest pack (a bundle of small files) that is kept in memory. A peer that works
+correctly makes packs of at most half this size.
 """
 FILES_BETWEEN_UPDATES = 5_000
-"""The progress line is redrawn after this many files, which take about half a second."""
+"""The number of files between redraws of the progress line, or about half a second's work."""
 
 Entry: TypeAlias = Mapping[str, Any]
 """The description of one output file, with the fields of `grid.protocol.answers.File`."""
@@ -73,14 +73,14 @@ class FileList:
         if self.size > limits.OUTPUT_FILE_BYTES_MAX:
             raise Failure(
                 "output",
-                "not written: the job's files are larger than a job can leave",
+                "not written: the job's files are larger than the limit for one job",
                 status=GRID_FAILED,
             )
         if (
             len(self.names) > limits.OUTPUT_FILES_MAX
             or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX
         ):
-            raise _damaged("it is longer than a job can leave")
+            raise _damaged("it is longer than the limit for one job")
 
     def __iter__(self) -> Iterator[Entry]:
         yield from self._named
@@ -112,9 +112,9 @@ def fetch_in_place(
     def bounds(name: str) -> str:
         """Return the folder within which the file `name` must stay.
 
-        Normally that is the common ancestor of the working folder and the script's folder. A job
-        must not overwrite unrelated files next to that ancestor. A `../` path may therefore go one
-        level higher only if the script's text or its arguments mention the path.
+        Normally that is the common ancestor of the working folder and the script's folder, so that
+        a job can't overwrite unrelated files. A path that starts with `../` may reach into that
+        ancestor's parent, but only if the script's text or its arguments mention the path.
         """
         path = os.path.normpath(os.path.join(here, name))
         while name.startswith("../") and name not in named:
@@ -125,7 +125,8 @@ def fetch_in_place(
             and lies_within(path, os.path.normpath(os.path.join(here, name)))
         ):
             return os.path.dirname(common)
-        # The common ancestor contains the user's whole home folder, which is too much to expose.
+        # If the common ancestor contains the user's whole home folder, a job could overwrite too
+        # much. The file is then confined to the working folder or the script's folder.
         if holds_home:
             return script_folder if lies_within(path, script_folder) and common != here else here
         return common
@@ -147,7 +148,8 @@ def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix
     shorter = [name.removeprefix(prefix) for name in names]
     if len(set(shorter)) == len(names):
         names = shorter
-    # Two names differ only in their leading "../", so those parts are kept, as "up/".
+    # If two names differ only in their leading "../", removing it would make them collide. Each
+    # "../" is then replaced by "up/" instead.
     if len(set(names)) < len(names):
         names = [name.replace("../", "up/") for name in files.names]
     folder = os.path.abspath(into)
@@ -207,7 +209,9 @@ def _fetch(
             files_line(written, size, " in this folder" if into == os.getcwd() else f" in {into}")
         )
     if startup and not refused:
-        message = f"not written: {listed(startup)}, which other programs would run or obey"
+        message = (
+            f"not written: {listed(startup)}, which other programs would run or read as settings"
+        )
         raise Failure(
             "output",
             message,
@@ -216,7 +220,7 @@ def _fetch(
         )
     if refused:
         message = (
-            f"not written: {listed(refused)} would lie outside of {clean(bounds(''))}, "
+            f"not written: {listed(refused)} would be outside of {clean(bounds(''))}, "
             "or a folder is in the way"
         )
         raise Failure(

@@ -89,8 +89,9 @@ class Follower:
             else:
                 console.raw_stderr(body)
         elif name == "print":
-            # A task's stdout also reaches the script's stdout with the task's result. On a
-            # terminal, showing it here too would print it twice.
+            # Text that a task writes to stdout is also sent with the task's result, and then
+            # appears in the script's stdout. On a terminal, showing this event too would print the
+            # text twice.
             if data.get("fd") != 1 or not sys.stdout.isatty():
                 self._prints.show(int(data["stage"]), int(data["index"]), body)
             self._print_at = {"from_print": int(data.get("next", 0)), "by": str(data.get("by", ""))}
@@ -117,7 +118,7 @@ class Follower:
         if self._throwaway or not self.job:
             raise ConnectionLost
         console.say(
-            "This machine's peer went away; the job continues on the other machines. "
+            "Lost the connection to this machine's peer; the job continues on the other machines. "
             "Waiting for the peer …",
             "yellow",
         )
@@ -136,14 +137,12 @@ class Follower:
             time.sleep(RETRY_INTERVAL_S)
 
     def _lost(self) -> Failure:
-        """Return the error for a peer that did not come back. The job itself may still be
-        running.
-        """
+        """Return the error for a peer that did not come back. The job may still be running."""
         how = (
             f"on another machine of the grid: grid logs -f {short(self.job)}; or here, "
             "after grid join -d"
         )
-        text = "this machine's peer is gone; the job continues if another machine keeps it"
+        text = "this machine's peer is gone; the job continues if another machine has a copy"
         return Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)
 
     def _leave(self) -> None:

@@ -114,7 +114,7 @@ def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
     job = in_order(jobs)[0]
     what = f"{job.get('name')} ({short(str(job['id']))}, {job.get('state')})"
     console.say_line(
-        [(f"No job was submitted from this machine. This is the grid's latest: {what}", "dim")]
+        [(f"No job was submitted from this machine. Using the grid's latest job: {what}", "dim")]
     )
     return str(job["id"])
 
@@ -124,6 +124,6 @@ def parse_task(text: str) -> tuple[int, int]:
     stage, colon, index = text.partition(":")
     if not (colon and stage.isdecimal() and index.isdecimal()):
         raise Failure(
-            "usage", f"{text!r} names no task", "write STAGE:INDEX, such as 0:17", status=2
+            "usage", f"{text!r} is not a valid task", "write STAGE:INDEX, such as 0:17", status=2
         )
     return int(stage), int(index)

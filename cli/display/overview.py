@@ -103,7 +103,7 @@ def _head(
 
 
 def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> list[Line]:
-    """Return a blank line, and up to `room` lines that say why machines should be updated."""
+    """Return a blank line, followed by up to `room` lines that say why machines need an update."""
     if not updates:
         return []
     lines = [
@@ -226,7 +226,8 @@ def job_state(job: Mapping[str, Any]) -> str:
     """Return a job's state as text.
 
     The state is "silent" if the machine that coordinates the job has not been heard from for a
-    while. "two outcomes" is appended if the job continued in two places and ended in both.
+    while. "two outcomes" is appended if the job continued on both sides of a network split and
+    ended on both.
     """
     state = "silent" if job.get("reachable") is False else str(job.get("state", ""))
     return f"{state}, two outcomes" if job.get("conflict") else state
@@ -375,7 +376,9 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """Return a machine's note for a terminal. The reason for an update is shown separately."""
+    """Return the remark that a terminal shows beside a machine. If the machine needs an update, the
+    remark omits the reason, because `_updates` shows it below the table.
+    """
     text, style = _condition(peer, jobs)
     if not peer.get("update"):
         return text, style
@@ -402,7 +405,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":
-        why = "" if peer.get("update") else ", which is too old for it"
+        why = "" if peer.get("update") else ", because this one is too old"
         return f"can't talk to this machine{why}", "red"
     if state == "leaving":
         return "is leaving", "yellow"
@@ -415,7 +418,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     ):
         return "quarantined from a running job: a wrong result", "red"
     if copy := peer.get("copy"):
-        return f"a copy of it at {copy} was turned away", "yellow"
+        return f"a duplicate of this peer at {copy} was turned away", "yellow"
     if reason := peer.get("idle_because"):
         return str(reason), "yellow"
     whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(

@@ -1,8 +1,8 @@
 """Manages the systemd user unit that starts the peer (the grid's daemon) when the machine boots.
 
-`grid join --service` installs the unit, and `grid leave` removes it. An invite to a grid is a
-secret, so the command itself joins the grid before it starts the unit. The invite therefore appears
-neither in the unit file nor in systemd's journal.
+`grid join --service` installs the unit, and `grid leave` removes it. The invite that lets a machine
+join a grid is a secret, and must not appear in the unit file or in systemd's journal. The command
+therefore uses the invite itself, before it starts the unit.
 """
 
 from __future__ import annotations
@@ -54,12 +54,12 @@ def unit_path(home: Home) -> Path:
 
 
 def unit_text(home: Home) -> str:
-    """Return the unit file's text. It has no options, as the peer reads its settings from
-    `home`.
+    """Return the unit file's text. The command in it omits the user's options for `grid join`,
+    because the peer reads the saved options from `home`.
     """
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    # This Python may need its library path in order to start. systemd does not expand "$" in
-    # Environment=, so the escaping of "$" is undone.
+    # This Python may not start without its library path, so the unit sets that variable. `_quoted`
+    # doubles each "$", but systemd does not expand "$" in Environment=, so the doubling is undone.
     settings = [
         _quoted(f"{name}={value}").replace("$$", "$")
         for name, value in loader.variables(loader.library_path()).items()
@@ -105,7 +105,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
         console.say(
-            "It starts when you log in. To start it at boot: "
+            "The service starts when you log in. To start it at boot: "
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
     return _ready(home, unit, options.trust)
@@ -137,7 +137,7 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
             return ready | {"invite": invite, "warning": warning}
         time.sleep(POLL_S)
     raise ControlError(
-        "peer-failed", "the service doesn't start", f"see: journalctl --user -u {unit.name}"
+        "peer-failed", "the service did not start", f"see: journalctl --user -u {unit.name}"
     )
 
 
@@ -145,10 +145,10 @@ def _systemctl(*words: str) -> None:
     if not _run("systemctl", "--user", *words):
         message = (
             f"systemctl --user {' '.join(words)} failed: this machine may have no systemd, "
-            "or you no session of it"
+            "or you may have no systemd user session"
         )
         raise ControlError(
-            "no-systemd", message, "start the peer by other means at boot, with: grid join -d"
+            "no-systemd", message, "use another way to run this at boot: grid join -d"
         )
 
 

@@ -1,24 +1,24 @@
 """The grid's shared file system, whose paths start with `grid://`.
 
 File names and file contents are stored separately. The *catalogue* is a table that maps each path
-to a content, and a group of peers replicates it with Raft. Each content is a *blob*, a file named
-by its hash, and up to three peers hold a copy of it. The file system runs no background task and
+to the file's content, and a group of peers replicates it with Raft. Content is stored as a *blob*,
+a file named by its hash, on up to three peers. The file system runs no background task and
 sends no message until it is first used. Start with `catalogue.py`.
 
 The catalogue:
 
-- `catalogue.py` is the table, with its operations and its merge after a network split.
+- `catalogue.py` has the table and its operations, and merges two tables after a network split.
 - `events.py` defines the operations that are stored in the Raft log.
 - `answers.py` computes listings and health reports.
 - `replica.py` runs one Raft replica of the catalogue.
 - `group.py` creates and joins the group of replicas, and recovers from the loss of a majority.
-- `keepers.py` remembers the group's last members, which that recovery needs.
+- `keepers.py` remembers the group's last known members, because the recovery needs them.
 - `client.py` sends changes and queries to the group's leader.
 
 The contents:
 
 - `contents.py` writes and reads files for this machine's processes.
-- `holdings.py` keeps this peer's copies.
+- `holdings.py` stores this peer's copies of blobs.
 - `scrub.py` finds and repairs damaged copies.
 - `plan.py` decides which peers should hold copies, and `repair.py` carries that out on the leader.
 

@@ -46,10 +46,12 @@ must not stay frequent.
 RETRY_S_MAX: Final = 0.5
 """The longest pause between attempts."""
 STALE_S: Final = 1.0
-"""The time for which queries keep going to a replica without a leader, before the next survey."""
+"""If the catalogue has no leader, queries go to one of its replicas for this long. Then the peers
+are surveyed again.
+"""
 UNREACHABLE: Final = (
-    "the machines that keep the names in grid:// don't answer: start one "
-    "(lost for good? grid fsck --accept-loss)"
+    "the machines that store the catalogue of grid:// don't answer: start one of them "
+    "(if they are lost for good, type: grid fsck --accept-loss)"
 )
 
 
@@ -61,7 +63,7 @@ class CatalogueClient:
         """The peer that was last known to lead the catalogue."""
         self.grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: ()
         """A function that returns the signed proof that this peer runs tasks of a given job. A peer
-        without the submit role needs that proof to write files.
+        that is not allowed to submit jobs needs that proof to write files.
         """
         self._peers = peers
         self._group = group
@@ -100,7 +102,7 @@ class CatalogueClient:
                     anyway = False
                 await trio.sleep(RETRY_S)
             return
-        raise OSError(errno.ETIMEDOUT, "no machine could begin grid://: see grid doctor")
+        raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
         """Send `request`, retrying as necessary, and return the answer decoded as the type `kind`.
@@ -110,8 +112,9 @@ class CatalogueClient:
         """
         began_s, pause_s = trio.current_time(), 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
-            # Wait for any merge of this peer's replica into another group. Until it has finished,
-            # that group lacks the files that were written here.
+            # After a network split, this peer's replica may be merging into another group of
+            # replicas. That group lacks the files that were written here until the merge ends, so
+            # wait for the merge's lock.
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
@@ -136,12 +139,13 @@ class CatalogueClient:
                 return None
         raise OSError(
             errno.ETIMEDOUT,
-            "the machines that keep the names in grid:// did not agree in time: see grid status",
+            "the machines that store the catalogue of grid:// did not agree in time: "
+            "see grid status",
         )
 
     async def is_leader(self, peer: PeerId) -> bool:
-        """Return whether `peer` leads the catalogue, checking with other peers if that is not
-        known.
+        """Return whether `peer` leads the catalogue. Unless `peer` is already known as the leader,
+        survey the peers first.
         """
         if peer != self.leader:
             await self._search(patient=True)
@@ -162,8 +166,9 @@ class CatalogueClient:
         if best := witnesses.best_leader(standings):
             self.leader = best.leader
         elif witnesses.best_leader(reported):
-            # A peer claims to lead but lacks support. It may have newer files, so wait until the
-            # other replicas have a leader that can merge those files.
+            # A peer claims to lead, but too few other peers confirm that. Its catalogue may have
+            # newer files than the other replicas. So don't use their stale answers, and wait until
+            # they have a leader that can merge those files.
             pass
         elif standings:
             if not patient or not any(

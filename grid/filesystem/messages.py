@@ -1,6 +1,6 @@
 """The requests that peers send each other about the `grid://` file system, and their answers.
 
-Each is encoded and sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it.
+Each request is sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it.
 The docstrings use these terms:
 
 - The *catalogue* is the table that maps paths to contents. A group of peers replicates it with
@@ -25,8 +25,8 @@ from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId, blob_id
 
 BLOBS_MAX: Final = 2_000
-"""The number of blobs in one message or event. With their holders, they take less than half a
-megabyte.
+"""The most blobs that one message or event may list. Together with the ids of the peers that hold
+them, they take less than half a megabyte.
 """
 VOTERS: Final = 5
 """The number of voting replicas of the catalogue. Five tolerate the loss of any two machines, as
@@ -81,8 +81,8 @@ class Standing(_Value, frozen=True):
 class Status(_Value, frozen=True):
     """A peer's report about itself, in answer to a `Survey`.
 
-    `standing` is None if the peer has no replica of the catalogue. `version` changes whenever its
-    copies change. `at_s` is the time of the report on the peer's own clock.
+    `standing` is None if the peer has no replica of the catalogue. `version` changes whenever the
+    peer's set of copies changes. `at_s` is the time of the report on the peer's own clock.
     """
 
     standing: Standing | None
@@ -95,8 +95,8 @@ class Status(_Value, frozen=True):
     version: int
     at_s: float
     keepers: Members = ()
-    """The members of the last replica group that the peer has heard of for a history that is not
-    provisional.
+    """The last members of the catalogue's replica group that the peer knows of. Groups of
+    provisional histories don't count.
     """
 
     @property
@@ -108,7 +108,8 @@ class Status(_Value, frozen=True):
 class Row(_Value, frozen=True, gc=False):
     """One entry of a listing, which is a folder if `content` is None.
 
-    `signature` is set only for an SQL view that was requested by its own path.
+    `signature` is set only if the entry is the signed definition of an SQL view, and the request
+    named that file itself and not its folder.
     """
 
     path: str
@@ -131,7 +132,7 @@ class Page(_Value, frozen=True):
 
 
 class Health(_Value, frozen=True):
-    """The numbers of files by the state of their copies.
+    """A count of the files, by how many of their copies are available.
 
     `wanted` is the number of copies that each file should have. `only_here` counts the files that
     would be lost if the asking peer left. `examples` names some of the unavailable files.
@@ -176,8 +177,8 @@ class Enlist(_Value, frozen=True, tag=3):
 class Commit(_Value, frozen=True, tag=4):
     """Asks the leader to apply an event to the catalogue. The answer is an `Outcome`.
 
-    If a job makes the change, `job` is its id, and `grants` is the chain of signed task assignments
-    that proves that the sender works for it.
+    If a job makes the change, `job` is the job's id. `grants` is then a chain of signed task
+    assignments, which proves that the sender runs tasks of that job.
     """
 
     event: Event
@@ -215,8 +216,10 @@ class Count(Query, frozen=True, tag=7):
 
 
 class Seen(Query, frozen=True, tag=8):
-    """Asks whether the catalogue includes all the log entries that `dots` identify. The answer is a
-    bool.
+    """Asks whether the catalogue includes certain log entries. The answer is a bool.
+
+    Each item of `dots` identifies one entry by two values: its history and Raft term as one byte
+    string, and its index.
     """
 
     dots: tuple[tuple[bytes, int], ...] = ()
@@ -233,8 +236,9 @@ class Hold(_Value, frozen=True, tag=9):
 class Release(_Value, frozen=True, tag=10):
     """Asks a peer to delete its copies of these blobs.
 
-    `at_s` is taken from the peer's last `Status` before the leader made this decision. The peer
-    keeps any copy that was requested shortly before or after that time.
+    `at_s` comes from the last `Status` that the peer sent before the leader decided on the
+    deletion. The leader may not know of more recent uses of a blob. The peer therefore keeps any
+    copy that was requested after `at_s`, or shortly before it.
     """
 
     blobs: tuple[BlobId, ...]

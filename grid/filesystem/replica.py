@@ -42,7 +42,9 @@ from grid.storage.blobs.disk import Disk
 STRAGGLER_S: Final = 5.0
 """The maximum time to wait for the remaining responsive members after a change is committed."""
 POLL_S: Final = 0.002
-"""The interval at which those members are polled, since Raft only reports the commit itself."""
+"""The interval at which those members' progress is polled. Polling is needed because Raft reports
+only that a majority has an entry, and not when the other members have it.
+"""
 
 
 async def open_journal(place: Path, disk: Disk) -> Journal:
@@ -59,7 +61,7 @@ async def open_journal(place: Path, disk: Disk) -> Journal:
                 msgspec.msgpack.decode(entry.data, type=list[Event])
     except ValueError as error:
         await journal.close()
-        raise JournalDamaged(f"its content is of an unknown version: {error}") from error
+        raise JournalDamaged(f"the catalogue's log has an unknown version: {error}") from error
     return journal
 
 
@@ -68,13 +70,17 @@ class CatalogueReplica:
 
     def __init__(self, journal: Journal, post: Post, rng: random.Random) -> None:
         self.history = journal.info.branch.name
-        """The id of the group. Survivors that continue without a majority form a new history."""
+        """The id of this line of development of the catalogue. If survivors continue without a
+        majority, they start a new history, which has a new id.
+        """
         self.state = Catalogue()
         self.applied = 0
         self.complete = False
         """True if this replica leads and has added as many voters as it can."""
         self.united = False
-        """True if this replica leads and its last survey found no other history to be merged."""
+        """True if this replica leads, and found no other history to merge with when it last asked
+        all peers for their status.
+        """
         self.raft, first = Raft.restart(journal.info.node, journal.durable, rng, boot_time_s())
         self._batch = Batch()
         self.loop = RaftLoop(self.raft, first, journal, self._batch, post, boot_time_s)
@@ -87,8 +93,8 @@ class CatalogueReplica:
         self._running = trio.CancelScope()
 
     def leads(self) -> bool:
-        """Return whether this is the leader, has applied all earlier entries, and has a
-        majority.
+        """Return whether this replica is the leader, has applied the entries of all earlier terms,
+        and has recently heard from a majority.
         """
         return self._own_term == self.raft.term and boot_time_s() < self.raft.quorum_until_s()
 
@@ -180,8 +186,8 @@ class CatalogueReplica:
                 self._compact = True
             case fx.SteppedDown():
                 self._step_down()
-        # An oversized snapshot is postponed. The state then holds unused contents or an unfinished
-        # merge, and will shrink.
+        # If the snapshot would be too large, compacting the log is postponed. The catalogue is that
+        # large only while it holds unused contents or an unfinished merge, so it will shrink again.
         if self._compact and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
             self._compact = False
             self.loop.push(fx.Compacted(self.applied, snapshot))

@@ -45,7 +45,8 @@ def requirements(modules: Iterable[Path]) -> list[Requirement]:
 def _readers(sources: dict[Path, str]) -> list[str]:
     """Return the packages that read the kinds of table (PostgreSQL, Delta, ...) named in `sources`.
 
-    Any string literal may be a table's location or a query. The views that a query uses count too.
+    Any string literal may be a table's location or a query, so all of them are examined. If a query
+    uses views, the tables behind those views are included.
     """
     from grid.data.sql import text
     from grid.data.sql.errors import SqlError
@@ -67,8 +68,8 @@ def _readers(sources: dict[Path, str]) -> list[str]:
                 if scheme := _SCHEMES.get(place.partition("://")[0]):
                     kinds.add(scheme)
                 for each in (place, str(path.parent / place)):
-                    # Most strings are not tables, so errors are ignored. If this one is a table,
-                    # the query reports the error when it runs.
+                    # Most strings don't name a table, so errors are ignored. If the string does
+                    # name one, the query reports the error when it runs.
                     with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
                         kinds.add(places.parse(each.partition("?")[0]).kind)
             with contextlib.suppress(SqlError, OSError, ControlError):

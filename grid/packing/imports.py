@@ -36,12 +36,12 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import last_name
 
 FILES_MAX = 20_000
-"""The most files in a local package. A larger one is probably a data folder with a module's
-name.
+"""The most files in a local package. A folder with more files is probably a data folder that
+happens to have the name of an imported module.
 """
 FOLLOWED_MAX = 300
-"""The most modules per package that are analysed although no import statement names them. Such
-modules are mostly plugins.
+"""A local package may contain modules that no import statement names, such as plugins. At most this
+many of them are analysed for each package.
 """
 MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
@@ -93,7 +93,7 @@ DISTRIBUTIONS = {
     "yaml": "pyyaml",
     "zmq": "pyzmq",
 }
-"""Maps common modules to the distributions that provide them. The most usual one comes first."""
+"""Maps common modules to the distributions that provide them, with the most usual one first."""
 
 
 @dataclass
@@ -147,7 +147,8 @@ class _Walk:
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
-        # The number of the collector's file groups that have been searched for such modules.
+        # The collector groups the data files that the source mentions, and these may include Python
+        # files too. This is the number of groups that have been searched for them.
         self._groups = 0
 
     def run(self, tree: ast.Module) -> Imports:
@@ -167,9 +168,7 @@ class _Walk:
         return self._found
 
     def _follow(self, strict: bool) -> None:
-        """Analyse the queued modules. Their foreign imports are recorded only if `strict` is
-        true.
-        """
+        """Analyse the queued modules. Record their foreign imports only if `strict` is true."""
         while self._queue:
             path, tree, package = self._queue.pop()
             for name, line in _imports(tree, package):
@@ -261,7 +260,7 @@ def _check_grid(folder: Path) -> None:
         if path.exists() and not path.samefile(Path(__file__).parents[1] / "__init__.py"):
             shown = path if path.name == "grid.py" else path.parent
             raise PackError(
-                f"{shown} is in the way of the grid package that the script imports", "rename it"
+                f"{shown} shadows the grid package that the script imports", "rename it"
             )
 
 
@@ -449,7 +448,9 @@ def suggestion(name: str) -> str:
 
 
 def check_before(script: Path, found: Imports, requirements: Collection[Requirement]) -> None:
-    """Before resolving, raise PackError if the script needs packages but declares none."""
+    """Raise PackError if the script needs packages but declares none. Call this before the
+    dependencies are resolved.
+    """
     if not requirements:
         _complain(script, found.foreign)
 
@@ -457,7 +458,9 @@ def check_before(script: Path, found: Imports, requirements: Collection[Requirem
 def check_after(
     script: Path, found: Imports, requirements: Iterable[Requirement], lock: str
 ) -> None:
-    """After resolving, raise PackError if no package in `lock` can provide a foreign module."""
+    """Raise PackError if no package can provide one of the foreign modules. `lock` lists the
+    resolved dependencies.
+    """
     declared = {canonicalize_name(requirement.name) for requirement in requirements}
     locked = declared | {
         canonicalize_name(name)
@@ -472,7 +475,8 @@ def check_after(
     }
     used = set().union(*(candidates(name) for name in found.foreign if name not in missing), set())
     # A declared package that matches no import may provide the missing module under a name that we
-    # don't know. So this is an error only if every declared package is accounted for.
+    # don't know. A missing module is therefore an error only if every declared package matches some
+    # import.
     if missing and declared <= used:
         _complain(script, missing)
 

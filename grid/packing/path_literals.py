@@ -11,7 +11,7 @@ module. Two marker characters appear in the resulting strings:
 
 - `UNKNOWN` replaces a part that can't be evaluated, and matches any characters.
 - A leading `ROOTED` marks a path that is absolute only because it was built from `__file__` or the
-  working folder. Unlike other absolute paths, it also finds the file on another machine.
+  working folder. Unlike other absolute paths, such a path also works on another machine.
 
 For example, in `/work/job.py`, the expression `Path(__file__).parent / "data" / f"{year}.csv"`
 evaluates to `ROOTED + "/work/data/" + UNKNOWN + ".csv"`.
@@ -35,9 +35,13 @@ UNKNOWN, ROOTED = "\0", "\1"
 ANYWHERE = UNKNOWN * 2
 """A marker for any number of folders, like "**" in a glob pattern."""
 VALUES_MAX = 64
-"""The most values that are tracked for one expression. With more, it counts as unknown."""
+"""The most values that are tracked for one expression. An expression with more counts as
+unknown.
+"""
 DEPTH_MAX = 40
-"""The deepest nesting of expressions that is evaluated. Generated code can nest more deeply."""
+"""The deepest nesting of expressions that is evaluated. Deeper parts, which occur in generated
+code, count as unknown.
+"""
 PATH_PRESERVING = frozenset(
     {
         "str",
@@ -71,7 +75,9 @@ WRITING = frozenset(
         "output",
     }
 )
-"""Calls that only write to their path, which is the method's object or the first argument."""
+"""Functions and methods that only write to a path. The path is either the object on which the
+method is called, or the first argument.
+"""
 ASKING = frozenset({"exists", "isdir", "is_dir", "isfile", "is_file"})
 IMPORTING = frozenset(
     {
@@ -150,8 +156,8 @@ def join(left: str, right: str) -> str:
 def _paths_of_table(place: str) -> list[str]:
     """Return the paths that `grid.sql` reads for the table at `place`.
 
-    A SQLite database also needs its write-ahead log. One version of a Delta or Iceberg table needs
-    the table's whole folder.
+    For a SQLite database, these include its write-ahead log. If `place` names one version of a
+    Delta or Iceberg table, the table's whole folder is returned.
     """
     if found := re.fullmatch(
         r"(?:sqlite:/{0,3})?(.*\.(?:sqlite3?|db3?))(?:/[^/]+)?|sqlite:/{0,3}(.*)/[^/]+", place
@@ -186,8 +192,8 @@ class _Reader:
     def _read_variables(self, tree: ast.Module) -> None:
         """Report the environment variables that the module may read.
 
-        Every "$NAME" in a string counts. If the module uses `os.environ` or `getenv`, every word in
-        a string counts.
+        Every "$NAME" in a string literal is reported. If the module uses `os.environ` or `getenv`,
+        any word in a string literal could be a variable's name, so all those words are reported.
         """
         texts = [
             node.value
@@ -533,8 +539,8 @@ class _Reader:
 
 
 def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
-    """Return every way to pick one value per part. If there are too many, varying parts are
-    unknown.
+    """Return every way to pick one value from each part. If there would be more than `VALUES_MAX`
+    combinations, each part with several values is replaced by `UNKNOWN`.
     """
     count = 1
     for part in parts:

@@ -1,12 +1,13 @@
-"""Protects the files that unreadable data in the peer's home refers to.
+"""Keeps a peer from evicting the files that a damaged job refers to.
 
-When the peer can't read something that it has stored, such as a job's folder, it keeps that data so
-that a person can repair it (see `grid.replication.aside`). A job's inputs and results are not in
-its folder, however. They are blobs: files in the peer's store that are named by their hashes. The
-store evicts any blob that is not pinned, and an unreadable job can't pin its blobs.
+When the peer (the grid's daemon) can't read something in its home (its data folder), such as a
+job's folder, it keeps that data so that a person can repair it (see `grid.replication.aside`). A
+job's inputs and results are not in the job's folder, however. They are blobs: files in the peer's
+store that are named by their hashes. The store may evict any blob that is not pinned (marked as in
+use), and an unreadable job can't pin its blobs.
 
 Since the data can't be decoded, this module scans its raw bytes, as a conservative garbage
-collector does. Every byte sequence that looks like the id of a stored blob is pinned.
+collector does. If a byte sequence looks like the id of a stored blob, that blob is pinned.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class AsideBlobs:
         self._searched: list[Path] = []
 
     async def refresh(self) -> None:
-        """Pin the blobs that unreadable data refers to, and unpin those of data that was
+        """Pin the blobs that unreadable data refers to, and unpin them once that data is
         deleted.
         """
         paths = [Path(item.path) for item in aside.unreadable(self._home)]

@@ -110,25 +110,26 @@ class MessageRouter:
     # ---- connections ----
 
     async def on_up(self, peer: PeerId, hello: Hello) -> None:
-        """Report a new connection to the peer's parts."""
+        """Pass a new connection to the callback `up`."""
         await self.ready.wait()
         self.up(peer, hello)
 
     async def on_down(self, peer: PeerId, why: str) -> None:
-        """Report the end of a connection to the peer's parts."""
+        """Pass the end of a connection to the callback `down`."""
         await self.ready.wait()
         log.debug("connection to %s ended: %s", peer.hex()[:8], why)
         self.down(peer)
 
     async def admit(self, invite: bytes, key: bytes, hello: Hello) -> Chain:
-        """Return a certificate chain for a machine that joins with an invite. Raises
-        RemoteError.
+        """Return a certificate chain for a machine that joins with an invite.
+
+        Raises RemoteError if the machine is refused.
         """
         await self.ready.wait()
         return await self.admission.admit(hello)
 
     async def read_blob(self, peer: PeerId, blob: bytes, offset: int, length: int) -> bytes | None:
-        """Return a range of a stored blob that another peer wants to download."""
+        """Return a range of a stored blob (a file named by its hash) for another peer."""
         await self.ready.wait()
         return await self.blobs.read(blob, offset, length)
 
@@ -141,15 +142,15 @@ class MessageRouter:
             await self._handle(self.messages, peer, decode(message))
         except SENDER_ERRORS as error:
             self.counters[type(error).__name__] += 1
-            log.debug("a message of %s was dropped: %s", peer.hex()[:8], error)
+            log.debug("a message from %s was dropped: %s", peer.hex()[:8], error)
         # Either this machine's disk has failed, or the job has ended here in the meantime.
         except OSError as error:
-            log.warning("a message of %s came to nothing: %s", peer.hex()[:8], error)
-        # This is a bug of ours. Only this message is lost, since the connection also serves other
-        # jobs.
+            log.warning("a message from %s could not be handled: %s", peer.hex()[:8], error)
+        # Any other exception is a bug in peergrid. The connection also serves other jobs, so it
+        # stays open and only this message is lost.
         except Exception as error:
             self.counters["faults"] += 1
-            log_fault(f"a message of {peer.hex()[:8]}", error)
+            log_fault(f"a message from {peer.hex()[:8]}", error)
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
         """Return the encoded answer to a request. Raises RemoteError if the request is refused."""
@@ -165,7 +166,7 @@ class MessageRouter:
     async def _handle(self, table: Mapping[type, Handler], peer: PeerId, message: Message) -> Any:
         handler = table.get(type(message))
         if handler is None:
-            raise RefusedError(f"{type(message).__name__} is not expected here")
+            raise RefusedError(f"{type(message).__name__} is not an expected type of message")
         self.check(peer, message)
         found = handler(peer, message)
         return await found if isinstance(found, Awaitable) else found
@@ -175,8 +176,8 @@ class MessageRouter:
 class JobMessages:
     """Delivers messages about a job to the part of this peer that works on the job.
 
-    If this peer leads the job, that part is the job's run. If this peer only runs tasks for another
-    leader, it is the `Helper`.
+    If this peer leads the job (runs its script), messages go to the job's `JobRun`. If this peer
+    only runs tasks for another leader, they go to the `Helper`.
     """
 
     jobs: JobRegistry
@@ -207,7 +208,8 @@ class JobMessages:
         elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
             entry = self.jobs.board.get(job)
             if entry is not None:
-                # The sender doesn't know yet that the job has ended.
+                # The sender doesn't know yet that the job has ended, so send it the announcement
+                # that says so.
                 self.outgoing.post(peer, entry.announcement)
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
@@ -216,16 +218,18 @@ class JobMessages:
         If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
         lists those features.
         """
-        # The needed features are read before the tasks are chosen. `Access.check` has just
-        # confirmed that the peer has these features, and the answer can't contain tasks that depend
-        # on a feature that is added later.
+        # `Access.check` has just confirmed that the peer has the features that the job needs now,
+        # so read that list before choosing tasks. The job may need another feature by the time the
+        # answer is ready, but the chosen tasks can't depend on it.
         job = JobId(message.job)
         known = self.jobs.led.get(job) or self.jobs.board.get(job)
         if known is None and job in self.helper.jobs:
-            return Nothing()  # Without the spec, nothing shows that the peer may run the job.
+            # Without the job's description, we can't check that the peer may run the job.
+            return Nothing()
         needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
         answer = await self._steal(job, peer, message)
-        # Only the leader sets `bare` in its request, and it already knows the needed features.
+        # A `bare` request comes from the leader, which is taking tasks back. The leader already
+        # knows the needed features, so they are not sent.
         return (
             Needs(job, needs, answer)
             if needs and isinstance(answer, Give) and not message.bare
@@ -241,8 +245,8 @@ class JobMessages:
         return Nothing(state="final" if job in self.jobs.archived else "")
 
     async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
-        """Return the peers that may store a blob (a file named by its hash) of a job that is led
-        here.
+        """Return the peers that may store a blob. The blob belongs to a job that this peer
+        leads.
         """
         run = self.jobs.led.get(JobId(message.job))
         if run is None:
@@ -252,5 +256,5 @@ class JobMessages:
 
 
 def _with_key(answer: Message, key: bytes) -> Message:
-    """Add the key to the job's encrypted environment variables to an answer that contains tasks."""
+    """If `answer` contains tasks, add the key that decrypts the job's environment variables."""
     return replace(answer, key=key) if key and isinstance(answer, Give) else answer

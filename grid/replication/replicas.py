@@ -2,7 +2,7 @@
 
 Each job has a log of its tasks, results and output. Several peers (machines) each hold a copy,
 called a replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager
-founds the group of a job that is submitted here, creates a replica when another peer enlists this
+creates the group of a job that is submitted here, creates a replica when another peer asks for
 one, reloads replicas after a restart, and routes messages to them.
 
 - A replica is written to disk before this peer acknowledges it, so that it is found again after a
@@ -73,27 +73,28 @@ if TYPE_CHECKING:
     from grid.storage.blobs.disk import Disk
 
 FOUND_S: Final = 6.0
-"""The time for a majority to store the first records of a new group. If that fails twice, this peer
-founds the group alone. The time must not exceed RECOVERY_S, or a member would open a branch of a
-group that is about to be abandoned.
+"""The time limit for a majority to store the first records of a new group. If that fails twice,
+this peer founds the group alone.
+
+The limit must not exceed RECOVERY_S, the time after which members without a leader may start a
+branch. Otherwise a member could start a branch of a group that is about to be abandoned.
 """
 REPLICAS_HELD_MAX: Final = 512
 """The maximum number of replicas on one peer, since each takes open files and some memory."""
 LOAD_RETRY_S: Final = 5.0
-"""The delay before a replica that could not be loaded, for example on a full disk, is tried
-again.
-"""
+"""The delay before another attempt to load a replica, for example after the disk was full."""
 KEPT_FATES: Final = frozenset({"", aside.FAILED})
-"""The values of `Replica.fate` after which the replica's files are kept: this peer is shutting down
-(""), or the replica failed and will be tried again at the next start.
+"""`Replica.fate` says why a replica ended. With these values, its files are kept: either this peer
+is shutting down (""), or the replica failed and will be tried again at the peer's next start.
 """
 UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
 """The values of `Replica.fate` for which `Hooks.gone` is not called: this peer is shutting down
 (""), or it abandoned a group that it was founding.
 """
 GIVEN_UP_MAX: Final = 64
-"""The number of abandoned groups that this peer remembers. A member that missed its dismissal soon
-sends a message to this peer, and is then dismissed again.
+"""The number of abandoned groups that this peer remembers, so that it can tell their members again
+to stop. A short memory is enough, because a member that missed the first request soon contacts this
+peer.
 """
 log = logging.getLogger(__name__)
 
@@ -206,7 +207,12 @@ class ReplicaManager:
             log.warning("%s can't be read (%s) or moved (%s)", place, reason, error)
             aside.report(self._store.folder.parent, place, reason)
         else:
-            log.warning("%s is kept in %s, and its group will replace it: %s", place, kept, reason)
+            log.warning(
+                "unreadable replica %s was moved to %s, and its group will replace it: %s",
+                place,
+                kept,
+                reason,
+            )
 
     async def _load_later(self, place: Path) -> None:
         await trio.sleep(LOAD_RETRY_S)
@@ -227,7 +233,7 @@ class ReplicaManager:
     @property
     def _running(self) -> Overseer:
         if self._nursery is None:
-            raise RefusedError("this peer stops")
+            raise RefusedError("this peer is shutting down")
         return self._nursery
 
     async def _start(
@@ -260,7 +266,7 @@ class ReplicaManager:
             )
         except (InvariantError, CodecError, RefusedError) as error:
             await journal.close()
-            raise JournalDamaged(f"this replica's journal contradicts itself: {error}") from error
+            raise JournalDamaged(f"this replica's journal is inconsistent: {error}") from error
         self._held.setdefault(replica.job, {})[replica.branch.name] = replica
         try:
             self._hooks.enlisted(replica)
@@ -295,8 +301,9 @@ class ReplicaManager:
             await self._leave(replica)
 
     async def _begin_leading(self, replica: Replica, term: int) -> None:
-        """Have the voters endorse a newly elected leader, unless a branch has replaced its
-        group.
+        """Collect the voters' signatures that confirm this peer as the newly elected leader.
+
+        If a branch has replaced the replica's group in the meantime, end the group instead.
         """
         recovery = self._recoveries.get(replica)
         if recovery is not None and recovery.may_be_superseded:
@@ -307,13 +314,15 @@ class ReplicaManager:
         await collect_endorsements(self._identity, self._client, replica, term)
 
     async def _leave(self, replica: Replica) -> None:
-        """Clean up after a replica that has ended, deleting or keeping its files as its fate
-        requires.
+        """Clean up after a replica that has ended. `Replica.fate` decides whether its files
+        stay.
         """
         place = self._store.place(replica.job, replica.branch.name)
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
-            log.debug("job %s: this peer holds it no more: %s", replica.job.hex()[:8], replica.fate)
+            log.debug(
+                "job %s: this peer's replica was removed: %s", replica.job.hex()[:8], replica.fate
+            )
             await self._forget(place)
         self._remove(replica)
         self._client.release(
@@ -347,8 +356,8 @@ class ReplicaManager:
     def get(self, job: JobId) -> Replica | None:
         """Return this peer's replica of the job, or None.
 
-        If there are several branches, one with data is preferred, and then the one with the most
-        ancestors.
+        If this peer has replicas of several branches, a replica that has data is preferred. Among
+        those, the branch that descends from the most earlier branches wins.
         """
         held = self._held.get(job, {}).values()
         return max(
@@ -363,13 +372,13 @@ class ReplicaManager:
         if replica is None:
             return ""
         if replica.stuck:
-            return "this machine's disk is full or fails"
+            return "this machine's disk is full or failing"
         recovery = self._recoveries.get(replica)
         return recovery.waiting if recovery is not None else ""
 
     def choose(self, spec: JobSpec) -> list[PeerId]:
-        """Return the peers that should hold a new job: this one, then those with the longest
-        uptime.
+        """Return the peers that should hold a new job's replicas: this peer first, and then the
+        peers with the longest uptime.
         """
         return placement.choose(self.me, self._client.candidates(spec), spec.options.replicas)
 
@@ -406,7 +415,7 @@ class ReplicaManager:
             if await self._await_majority(replica):
                 return replica
         raise PeerError(
-            "the job's log can't be created", "see this peer's messages: its disk may be full"
+            "the job's log can't be created", "see this peer's log: its disk may be full"
         )
 
     async def _await_majority(self, replica: Replica) -> bool:
@@ -450,8 +459,8 @@ class ReplicaManager:
         state: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> Replica:
-        """Enlist `candidates` as members with empty replicas, and start the leader's replica
-        here.
+        """Ask `candidates` to create empty replicas, and start the leader's replica on this
+        peer.
         """
         enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
         members = await self._client.gather(candidates, enlist)
@@ -476,8 +485,8 @@ class ReplicaManager:
         payloads: tuple[bytes, ...],
         survivors: list[PeerId],
     ) -> None:
-        """Found `branch` with the `survivors` and other reachable peers, to continue from
-        `parent`.
+        """Start `branch`, which continues the log of `parent`. Its members are the `survivors` of
+        the old group, plus other reachable peers.
         """
         wanted = max(1, parent.spec.options.replicas)
         # The branch inherits the parent's uncommitted entries, so its members must have the
@@ -525,13 +534,16 @@ class ReplicaManager:
             or replica.leader != peer
             or self.me not in replica.voters
         ):
-            raise RefusedError("this peer does not know the asker as the job's leader")
+            raise RefusedError("this peer does not recognise the sender as the job's leader")
         return Endorsed(endorse(request.job, request.branch, request.epoch, peer, self._identity))
 
     # ---- messages ----
 
     async def handle(self, peer: PeerId, message: Message) -> None:
-        """Handle a Raft message (Mail) or a dismissal. Raises CodecError or RefusedError."""
+        """Handle a Raft message (Mail), or a request to remove a replica (Dismissed).
+
+        Raises CodecError or RefusedError.
+        """
         match message:
             case Mail():
                 self._deliver(peer, message)
@@ -540,12 +552,13 @@ class ReplicaManager:
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
-                    # A known member's dismissal is ignored without an error. It may come from a new
-                    # leader that this replica has not heard of yet, which will repeat it.
+                    # A request from a known member is ignored without an error. The sender may be a
+                    # new leader that this replica has not heard of yet, and it will then repeat the
+                    # request.
                     elif not replica.knows(peer):
                         raise RefusedError("only members of its group may dismiss a replica")
             case _:
-                raise RefusedError(f"{type(message).__name__} is no message to replicas")
+                raise RefusedError(f"{type(message).__name__} is not a message for replicas")
 
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
@@ -572,11 +585,11 @@ class ReplicaManager:
             case Endorse():
                 return self._endorse(peer, message)
             case _:
-                raise RefusedError(f"{type(message).__name__} is no request to replicas")
+                raise RefusedError(f"{type(message).__name__} is not a request for replicas")
 
     async def survey(self, peer: PeerId, survey: Survey) -> Surveyed | None:
-        """Ask a peer, which may be this one, what it has of a job. Return None if it does not
-        answer.
+        """Ask `peer` about its replicas of a job, and return None if it does not answer. `peer` may
+        be this peer itself.
         """
         return (
             self._surveyed(survey)
@@ -623,7 +636,7 @@ class ReplicaManager:
                     await self._start(await self._store.create(info), enlister=peer)
                 except OSError as error:
                     raise PeerError(
-                        f"this machine's disk can't take a replica: {error.strerror or error}"
+                        f"this machine's disk can't store a replica: {error.strerror or error}"
                     ) from error
         return Enlisted(info.node.incarnation)
 
@@ -635,8 +648,8 @@ class ReplicaManager:
             replica.disconnected(peer)
 
     def heard(self, job: JobId, announced: Standing) -> None:
-        """Handle a verified announcement from a job's leader, whose branch may win over the one
-        here.
+        """Handle a verified announcement from a job's leader. If the announced branch wins over a
+        replica on this peer, that replica gives way.
         """
         for replica in self._of(job):
             if self._nursery is not None and self._branches.beats(announced, replica):

@@ -4,10 +4,12 @@ A `Scheduler` exists on the job's leader, which is the peer that runs the script
 tracking of tasks from `Dispatcher`, and adds three things:
 
 - It implements `SchedulerLink`, through which this machine's workers report results, failures and
-  prints. Reports from other peers arrive through `grid.scheduler.helpers.helpers`.
-- It serves tasks that make calls themselves, and creates a `Producer` for each of their processes.
-- It removes the stages (the tasks of one `map` or one function) that a checkpoint has made
-  obsolete.
+  printed text. Reports from helpers (the other peers that run the job's tasks) arrive through
+  `grid.scheduler.helpers.helpers`.
+- It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
+  which handles the frames (messages) that the process sends.
+- It removes the stages (the tasks of one `map` or one function) that are obsolete because the
+  script has saved a checkpoint of its state.
 """
 
 from __future__ import annotations
@@ -58,16 +60,20 @@ class Scheduler(Dispatcher):
         """
         super().__init__(job, me, defaults, spool, worked, next_stage)
         self.gate: ResultGate = OpenGate(self)
-        """Receives all results and failures, and passes on those that count."""
+        """The filter that all results and failures pass through. With `--verify`, it holds results
+        back until they are checked.
+        """
         self.replayer: Replayer | None = None
         self._replay_holds: Callable[[], list[TaskRange]] = list
-        """Returns the tasks that the replay holds back. It may hold some after it has stopped."""
+        """A function that returns the unfinished tasks that the replayer holds back. It is kept
+        separately, because such tasks can remain after `replayer` is cleared.
+        """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
         self._retired: dict[int, None] = {}
-        """The stages that a checkpoint has made obsolete. Each is removed once nothing refers to
-        it.
+        """The stages that a checkpoint has made obsolete. Each is removed when it is no longer in
+        use.
         """
 
     def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
@@ -76,9 +82,11 @@ class Scheduler(Dispatcher):
         self.gate = gate
 
     def record_to(self, recorder: Recorder, job_state: JobState, leaders: list[Leadership]) -> None:
-        """Record events from here on, and take over the counts of the job's log.
+        """Start writing events to the job's log through `recorder`.
 
-        `leaders` lists the job's earlier leaders, whose grants remain valid.
+        The numbers of done and failed tasks in stages that checkpoints have removed are restored
+        from `job_state`. `leaders` lists the job's earlier leaders, whose assignments of tasks to
+        helpers remain valid.
         """
         self.recorder = recorder
         self.granted.leaders = leaders
@@ -104,8 +112,8 @@ class Scheduler(Dispatcher):
         return super().sweep(now_s)
 
     def retire(self, kept: RangeSet) -> None:
-        """End any replay and retire all stages except `kept`, because the script makes a
-        checkpoint.
+        """End any replay, and mark all stages except `kept` as obsolete. Call this when the script
+        saves a checkpoint.
         """
         if self.replayer is not None:
             self.replayer.stop()
@@ -137,8 +145,9 @@ class Scheduler(Dispatcher):
             del self._retired[index]
 
     async def watch(self) -> None:
-        """Call `sweep` once per heartbeat until cancelled. A job with `Helpers` does not need
-        this.
+        """Call `sweep` once per heartbeat until cancelled.
+
+        A job that has a `Helpers` object does not need this, because that object calls `sweep`.
         """
         while True:
             await trio.sleep(limits.HEARTBEAT_S)
@@ -170,7 +179,9 @@ class Scheduler(Dispatcher):
             post_body(self.spool, worker.post, answer, data)
 
         if isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
-            self.gate.admit_call(self.me, message.parent_stage)  # The leader is always admitted.
+            # The gate must learn that this stage's tasks make calls. Its answer is ignored, because
+            # it always allows such calls on the leader.
+            self.gate.admit_call(self.me, message.parent_stage)
         try:
             self.relay_from(worker, post, message, body)
         except (RefusedError, ValueError) as error:

@@ -7,8 +7,8 @@ the two folders by `rename`, which neither follows a link nor opens the file.
 
 - When a process names a file by its path, only the last part of the path is used.
 - A file is checked after it has moved to the private folder, and must be a regular file.
-- The process that wrote a file may still have it open. The peer must therefore never map such a
-  file into memory, and must copy a sandboxed job's file when it adds it to the blob store.
+- The process that wrote a file may still have it open, and may truncate or change it. The peer must
+  therefore never map such a file into memory. To store a sandboxed job's file, it must copy it.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from typing import Final
 from grid.storage import trees
 
 REMOVED_MAX: Final = 1024
-"""The number of files that `remove_folder` deletes in one call, which blocks the peer. Any others
-are deleted when the job's folder is removed.
+"""The most files that one call of `remove_folder` deletes. The limit exists because the call blocks
+the peer. Any remaining files are deleted when the job's folder is removed.
 """
 
 
@@ -46,8 +46,9 @@ class Exchange:
         self._numbers = itertools.count()
 
     def take(self, path: str) -> Path:
-        """Move a process's file into the private folder, and return its new path. Raises
-        OSError.
+        """Move a process's file into the private folder, and return its new path.
+
+        Raises OSError.
         """
         with self._opened() as folder:
             return self.take_from(folder, name_of(path))
@@ -83,11 +84,11 @@ class Exchange:
         return self._private / f"file-{next(self._numbers)}"
 
     def give(self, file: Path, path: str) -> Path:
-        """Move `file` into the shared folder under the last part of `path`, and return its new
-        path.
+        """Move `file` into the shared folder, and return its new path. The last part of `path`
+        becomes its name.
 
-        The job can then change the file, so it must have no other hard links. If the move fails,
-        the file is deleted and OSError is raised.
+        The job can then change the file, so the file must have no other hard links. If the move
+        fails, the file is deleted and OSError is raised.
         """
         try:
             with self._opened() as folder:
@@ -109,9 +110,7 @@ class Exchange:
         return []
 
     def remove_folder(self, name: str) -> None:
-        """Remove a subfolder of the shared folder and the files directly in it. Errors are
-        ignored.
-        """
+        """Remove a subfolder of the shared folder and the files directly in it, ignoring errors."""
         with (
             suppress(OSError),
             self._opened() as folder,

@@ -1,9 +1,9 @@
-"""Counts references to the blobs that a job has stored, so that `grid.discard` frees only unused
-blobs.
+"""Counts references to a job's stored blobs, so that `grid.discard` frees only unused ones.
 
-A blob is named by the hash of its content, so two tasks that store the same bytes share one blob.
-The blob is freed when it has been discarded as often as it was stored. A blob that could not be
-counted is never freed by `grid.discard`. This module does no I/O.
+A blob is a file that is named by the hash of its content, so two tasks that store the same bytes
+share one blob. The blob is freed when it has been discarded as often as it was stored. A blob that
+exceeds the limit `BLOBS_MAX` is not counted, and `grid.discard` never frees it. This module does no
+I/O.
 """
 
 from __future__ import annotations
@@ -23,8 +23,11 @@ BLOBS_MAX: Final = 1 << 17
 reached, new blobs are neither counted nor freed.
 """
 TASKS_MAX: Final = 8
-"""The number of tasks that are remembered as having stored the same blob. If the blob is freed and
-the script is later replayed on another peer, any further tasks run again.
+"""The most tasks that are remembered as having stored the same blob.
+
+When the blob is freed, the job's log records that these tasks' data was discarded on purpose. A
+task beyond the limit gets no such record. If another peer takes over the job, it therefore regards
+that task's data as lost, and runs the task again.
 """
 FREED_MAX: Final = 1 << 14
 """The number of freed blobs that are remembered. Older ones can be forgotten, because only a task
@@ -49,8 +52,9 @@ class StoredBlobs:
     def add(self, blob: bytes, task: Task | None) -> None:
         """Count that `task` has stored a blob. `task` is None if the script itself stored it."""
         self.freed.pop(blob, None)
-        # The flag is never cleared. A blob that we skip here would otherwise get too low a count
-        # later, and be freed while it is in use.
+        # Once a blob has gone uncounted, no new blob may ever be counted, so `_overflowed` stays
+        # set. Otherwise the uncounted blob could be stored again and start with too low a count. It
+        # would then be freed while still in use.
         self._overflowed |= len(self._counts) >= BLOBS_MAX
         if blob in self._counts or not self._overflowed:
             count = self._counts.setdefault(blob, _Count())

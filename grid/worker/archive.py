@@ -19,8 +19,8 @@ from grid.protocol.errors import RefusedError
 READ_BYTES_MAX: Final = 16 << 10
 """The largest single read from the archive, which is enough for the header of any path.
 
-`tarfile` reads as many bytes as a header claims to have, and before Python 3.11.10 it takes
-quadratic time to parse them.
+Without this limit, a forged header could stall the daemon. `tarfile` reads as many bytes as a
+header claims to have, and before Python 3.11.10 it takes quadratic time to parse them.
 """
 
 
@@ -54,7 +54,7 @@ def unpack(archive: Path, folder: Path) -> None:
                     or not 0 <= member.size <= tar.offset - member.offset_data
                 ):
                     raise RefusedError(
-                        f"the job's archive has a file that is not stored plainly: {member.name!r}"
+                        f"the job's archive has a sparse or malformed entry: {member.name!r}"
                     )
                 _extract(source, member, below(folder, member.name))
     except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
@@ -64,7 +64,7 @@ def unpack(archive: Path, folder: Path) -> None:
 def below(folder: Path, name: str) -> Path:
     """Return `folder / name` for an untrusted name. Raises RefusedError if it leaves `folder`."""
     if name.startswith("/") or ".." in name.split("/"):
-        raise RefusedError(f"the job's archive has a path that leads out of it: {name!r}")
+        raise RefusedError(f"the job's archive has a path that leads out of its folder: {name!r}")
     return folder / name
 
 
@@ -77,6 +77,6 @@ def _extract(source: _BoundedReader, member: tarfile.TarInfo, path: Path) -> Non
         with path.open("xb") as target:
             while left := member.size - target.tell():
                 if not target.write(source.read(min(left, READ_BYTES_MAX))):
-                    raise ValueError(f"it ends within {member.name!r}")
+                    raise ValueError(f"the data ends in the middle of {member.name!r}")
         path.chmod(member.mode & 0o777)
         os.utime(path, (member.mtime, member.mtime))

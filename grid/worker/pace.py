@@ -24,12 +24,13 @@ from grid.protocol import limits
 GROWTH: Final = 16
 """A new bundle has at most this many times the tasks of the largest batch measured so far."""
 SHARE_S_MIN: Final = 0.0005
-"""The least work in a bundle near the end of a stage. A bundle wakes two processes and takes two
-messages, which costs about this much time, so smaller bundles would cost more than they save.
+"""The least work in a bundle near the end of a stage. Each bundle wakes two processes and needs two
+messages, which takes about this long. Smaller bundles would cost more time than they save.
 """
 EXPECTED_S: Final = 0.005
-"""The work in a bundle whose size is based only on an earlier stage. If the tasks turn out to be
-slower, the worker returns those that it has not started (see `Reporter.give_back`).
+"""The seconds of work in a bundle whose size is based only on an earlier stage's estimate. If the
+tasks turn out to be slower, the worker returns those that it has not started (see
+`Reporter.give_back`).
 """
 DECAY: Final = 0.7
 """The weight that older measurements keep each time another `GRAIN_S` of work is measured."""
@@ -41,7 +42,9 @@ class Pace:
     __slots__ = ("_expected_s", "_seconds", "_tasks", "largest")
 
     def __init__(self, earlier: Pace | None = None) -> None:
-        """Start without measurements. `earlier` belongs to a stage with the same function."""
+        """Start without measurements. `earlier` is the `Pace` of an earlier stage with the same
+        function, if there is one.
+        """
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
@@ -74,7 +77,7 @@ class Pace:
 
     def grain(self, remaining: int, workers: int) -> int:
         """Return the size of the next bundle, when `workers` workers share `remaining` tasks."""
-        assert remaining > 0, f"a bundle was requested from {remaining} tasks"
+        assert remaining > 0, f"a bundle was requested, but {remaining} tasks remain"
         per_task_s = self.per_task_s
         known = per_task_s is not None
         per_task_s = per_task_s or self._expected_s

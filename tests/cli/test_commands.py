@@ -124,7 +124,7 @@ def test_peer_stopped_since_it_joined(grid: Grid) -> None:
         ("invite --role king", "role"),
         ("invite --uses 0", "uses"),
         ("invite --expires never", "is not a duration"),
-        ("logs ab --task 5", "names no task"),
+        ("logs ab --task 5", "is not a valid task"),
         ("join --listen host:port", "is not an address"),
         ("join --slots 0", "slots"),
         ("join --memory 0", "is not a size"),
@@ -301,7 +301,7 @@ def test_machine_that_submitted_nothing_takes_the_latest_job_of_the_grid(
         for each in (done, newest)
     )
     assert (shown, done.returncode) == (expected, 0)
-    assert "This is the grid's latest: job.py (01eeeeee, finished)" in done.stderr
+    assert "Using the grid's latest job: job.py (01eeeeee, finished)" in done.stderr
     assert "you haven't submitted a job from this machine" in error_line(peer("cancel", "last"))
 
 

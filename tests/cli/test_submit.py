@@ -267,7 +267,7 @@ def test_connection_is_taken_up_again(peer: Grid) -> None:
     done = peer("submit", peer.script(["stdout", "abc\n"], ["drop"], ["stdout", "def\n"], FINISHED))
     assert done.returncode == 0
     assert done.stdout == "abc\ndef\n"
-    assert "went away" in done.stderr
+    assert "Lost the connection" in done.stderr
     method, params = peer.calls()[1]
     assert (method, params["from_stdout"], params["job"]) == ("follow", 4, JOB)
 

@@ -143,7 +143,7 @@ for line in (f"chmod +w {path}", f"ln {path} mine", f"ln {path} {made}2", f"ls {
 def test_shares_are_remembered_until_they_are_ended(grid: Grid, tmp_path: Path) -> None:
     grid.wrapper = ["env", "GRID_SHARE="]
     peer, data = grid.home(), tmp_path / "data"
-    assert "there is no" in peer("join", "--share", str(data)).error
+    assert "doesn't exist" in peer("join", "--share", str(data)).error
     data.mkdir()
     (data / "a").touch()
     script = f"import os; print(os.listdir('{data}'), os.access('{data}', os.W_OK))"

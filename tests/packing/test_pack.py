@@ -275,7 +275,7 @@ def test_local_package_holds_too_much_data(desk: Path, monkeypatch: pytest.Monke
 def test_a_grid_py_in_the_way(desk: Path) -> None:
     write(desk, "grid.py")
     error = refused(desk, "import grid\n")
-    assert "grid.py is in the way" in str(error)
+    assert "grid.py shadows" in str(error)
     assert error.hint == "rename it"
 
 

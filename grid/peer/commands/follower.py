@@ -39,7 +39,9 @@ QUIET_SHARE: Final = 0.1
 """The pause before the follower asks again, as a fraction of the time without activity so far."""
 EXPLAIN_S: Final = 2.0
 UNKNOWN: Final = "?"
-"""A name that no branch has. It makes the first poll verify the output that was already shown."""
+"""The branch name that the first poll sends. No branch has this name, so the answering peer always
+checks the hashes of the output that was already shown.
+"""
 RUNNING: Final = frozenset({"running", "elsewhere"})
 """The codes of `grid explain` which mean that tasks are running, so that the job isn't waiting."""
 
@@ -60,7 +62,7 @@ class Follower:
         by: str = "",
         shown: Sequence[Span] = (),
     ) -> None:
-        """Prepare to follow `job` from the positions `stdout`, `stderr` and `prints`.
+        """Prepare to follow `job` from the given positions in `stdout`, `stderr` and `prints`.
 
         A position of -1 means that the command doesn't want that stream. `names` formats machines'
         names for the user.
@@ -80,7 +82,9 @@ class Follower:
         self._history = UNKNOWN
         self._held = False
         self._progress_version = -1
-        """The version of the last progress that was sent. Each leader numbers its own versions."""
+        """The version number of the last progress report that was sent to the command. Each leader
+        numbers its reports independently.
+        """
         self._last_activity_s = trio.current_time()
         self._waiting = False
 
@@ -155,16 +159,16 @@ class Follower:
         return bool(last)
 
     def _poll_params(self) -> dict[str, Any]:
-        """Return the parameters of every poll: the positions reached, the branch, and the
-        hashes.
+        """Return the parameters that every poll has: the positions reached, the name of the branch,
+        and the hashes of the output shown so far.
         """
         shown = [*self._before, *(span for each in self._output.values() for span in each.spans())]
         positions = {name: each.at for name, each in self._output.items()}
         return {**positions, "print": self._print, "history": self._history, "shown": shown}
 
     async def _forward_output(self, answer: dict[str, Any], body: bytes) -> int:
-        """Send the stdout and stderr in an answer, and return the offset of the prints in
-        `body`.
+        """Send the stdout and stderr of an answer to the command. Return the offset in `body` at
+        which the tasks' prints start.
         """
         self._history = answer.get("history", self._history)
         if bool(answer.get("held")) != self._held:

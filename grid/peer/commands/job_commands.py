@@ -1,8 +1,9 @@
-"""The peer's handlers for the commands about jobs, such as `grid submit`, `logs` and `cancel`.
+"""The handlers for commands about jobs, such as `grid submit`, `logs` and `cancel`.
 
-The command line sends these requests over the control socket. The handlers return plain data in the
-shapes that the commands print with `--json`. They work on any member of the grid, because
-`JobQueries` forwards each question to a peer that leads or stores the job.
+The command line sends these requests over a local socket to the peer, which is the grid's daemon on
+this machine. The handlers return plain data in the shapes that the commands print with `--json`.
+They work on any member of the grid, because `JobQueries` forwards each question to a peer that
+leads or stores the job.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ if TYPE_CHECKING:
 
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
-"""A job's list of output files may be split into at most this many answers. The encoded list has up
-to 4 MiB, which can grow to 24 MiB as JSON.
+"""The most answers into which a job's list of output files may be split. The list takes up to 4 MiB
+in its stored form, and up to 24 MiB as JSON.
 """
 HOLDERS_ASKED_MAX: Final = 16
 """The largest number of peers that are asked for one of a job's output files."""
@@ -79,8 +80,9 @@ class Commands:
     async def submit(self, call: Call) -> Any:
         """Create a job from a packed script, and stream its output until it ends.
 
-        With "detach", return instead as soon as another machine could take the job over, so that
-        this one may be switched off. If that can't be achieved, warn the user.
+        If the parameter "detach" is set, don't stream. Return as soon as another machine could take
+        the job over, so that the user may switch this machine off. If no other machine can, warn
+        the user.
         """
         pins = f"submit:{secrets.token_hex(8)}"
         try:
@@ -90,7 +92,7 @@ class Commands:
             job = await self.hosted.found(spec, signed, blobs, pins, key)
         except OSError as error:
             raise ControlError(
-                "disk", f"the job can't be kept on this peer's disk: {error.strerror}"
+                "disk", f"the job can't be stored on this peer's disk: {error.strerror}"
             ) from None
         except PeerError as error:
             raise ControlError(
@@ -229,22 +231,22 @@ class Commands:
     async def result_file(self, call: Call) -> Any:
         """Send the content of one of the job's output files.
 
-        The client may pass the file's entry from `result` as parameters, which saves fetching the
-        list of files again.
+        The client may pass the file's entry from the reply to `result` as parameters. The list of
+        files then need not be fetched again.
         """
         job, name = _job(call.params), str(call.params["name"])
         found: dict[str, Any] | None = call.params if "blob" in call.params else None
         if found is None:
             found = next((file for file in await self._files(job) if file["name"] == name), None)
         if found is None:
-            raise ControlError("unknown-file", f"the job left no file {name!r}")
+            raise ControlError("unknown-file", f"the job has no output file {name!r}")
         holders = self.queries.holders(job)[:HOLDERS_ASKED_MAX]
         store, fetcher = self.services.store, self.services.fetcher
         blob, start, size = bytes.fromhex(found["blob"]), int(found["start"]), int(found["size"])
         owner = f"file:{secrets.token_hex(8)}"
         try:
             assert fetcher is not None
-            # This also replaces a damaged copy with another machine's.
+            # If the local copy is damaged, `ensure` replaces it with another machine's copy.
             await fetcher.ensure(blob, int(found["whole"]), holders, owner=owner)  # type: ignore[arg-type]
             for at in range(0, size, FILE_BYTES):
                 data = await store.read(blob, start + at, min(FILE_BYTES, size - at))  # type: ignore[arg-type]
@@ -252,7 +254,7 @@ class Commands:
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
             hint = (
-                f"start the machines under 'copies on' in grid show {job.hex()[:8]}, or submit "
+                f"start the machines that grid show {job.hex()[:8]} lists as 'copies on', or submit "
                 "the job again"
             )
             raise ControlError("file-unavailable", text, hint) from None
@@ -267,8 +269,8 @@ class Commands:
     async def jobs(self, call: Call) -> Any:
         """Return the running and recent jobs that this peer or any reachable peer knows.
 
-        With "older", the rest of this peer's ended jobs are also sent. They are sent as events,
-        because they may not fit into one reply.
+        If the parameter "older" is set, this peer's older ended jobs are sent too. They are sent as
+        events, because they may not fit into one reply.
         """
         older = bool(call.params.get("older"))
         rows = await self.job_list.rows(older=older)
@@ -292,7 +294,7 @@ class Commands:
         }
 
     async def resolve(self, call: Call) -> Any:
-        """Return the full id of the job that "prefix" identifies by its name or the start of its
+        """Return a job's full id. The parameter "prefix" is the job's name or the start of its
         id.
         """
         return {"id": await self.job_list.resolve(str(call.params["prefix"]))}
@@ -310,9 +312,7 @@ class Commands:
         )[0]
 
     async def forget(self, call: Call) -> Any:
-        """Remove this user's ended job from all machines, and report the machines that still have
-        it.
-        """
+        """Remove this user's ended job from all machines, and report any that still have a copy."""
         return await self.owner_requests.forget(_job(call.params))
 
 

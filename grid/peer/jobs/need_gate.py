@@ -1,14 +1,14 @@
-"""Pauses a script that first uses a new feature, until no peer without it takes part in the job.
+"""Pauses a script at its first use of a feature, until peers that lack it have left the job.
 
 Peers of different releases work together in one grid, and each announces the optional features that
 it supports. A job may start on all of them and only later use a feature that some lack. Such a
 feature is called a *need* of the job. A peer that lacks it must neither run the job's tasks nor
-store a replica of the job's log, because it could then become the leader.
+store a replica of the job's log, because any replica can become the leader, which runs the script.
 
 Before using the feature, the script or one of its tasks sends `wire.Need` to the job's leader and
 waits for the reply. The leader first takes these steps:
 
-1. It has the job's irreplaceable files copied to the replicas that have the feature.
+1. It copies the job's inputs and checkpoints to the replicas that have the feature.
 2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on, a peer that lacks
    the feature gets no replica and no tasks.
 3. It takes back the tasks that such peers hold, and notifies the other helpers (the peers that run
@@ -45,8 +45,9 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 COPY_S: Final = 10.0
-"""The script waits this long for the files to reach the replicas that remain. Copying can usually
-continue afterwards, because a dropped replica deletes its copies only when it needs the space.
+"""The longest time that the script waits for the job's files to reach the replicas that have the
+feature. If that is not enough, copying can usually continue later, because a dropped replica
+deletes its files only when it needs the space.
 """
 WAITING_MAX: Final = 65_536
 """The number of requests that may wait at once. Each process of a job asks once per feature."""
@@ -65,7 +66,7 @@ class NeedGate:
 
     @property
     def _helpers(self) -> Helpers:
-        # No process of the job starts before the run has its helpers.
+        # Only the job's processes send requests, and they start after `run.helpers` is set.
         assert self.run.helpers is not None, f"job {self.run.job.hex()[:8]} has no helpers"
         return self.run.helpers
 
@@ -84,7 +85,7 @@ class NeedGate:
         many requests are waiting.
         """
         if self._waiting >= WAITING_MAX:
-            raise RefusedError(f"more than {WAITING_MAX} processes of the job wait for a feature")
+            raise RefusedError(f"more than {WAITING_MAX} of the job's processes await a feature")
         self._waiting += 1
         self.nursery.start_soon(self._answer, request, post, nested)
 
@@ -105,8 +106,9 @@ class NeedGate:
         if feature in (run.needs if replica is None else replica.job_state.needs):
             return
         if feature not in self._table.own:
-            # A task may run on an untrusted machine, so its request must not make the leader
-            # resign. A job without replicas has no other leader to move to.
+            # This leader lacks the feature, and would normally resign. It refuses instead in two
+            # cases. A job without replicas has no other possible leader. And a task may run on an
+            # untrusted machine, which must not be able to force a resignation.
             if replica is None or nested:
                 leader = self.access.jobs.names([self.access.jobs.me])
                 raise RefusedError(
@@ -114,8 +116,8 @@ class NeedGate:
                 )
             self._table.add(run.spec, [feature])
             run.abandon()
-            # If this peer is elected again, it searches for a successor
-            # (`grid.peer.takeover.replicated_run`).
+            # If no voter can take over, this peer is elected again. It then searches for a
+            # successor (see `grid.peer.takeover.replicated_run`).
             replica.resign(self.access.runners(replica.voters, run.spec) or [self.access.jobs.me])
             # `abandon` has cancelled this coroutine, so the sleep ends at once.
             await trio.sleep_forever()
@@ -146,9 +148,7 @@ class NeedGate:
                 )
 
     def _exclude(self, feature: str) -> None:
-        """Record the need, take tasks back from the helpers that lack it, and notify the
-        helpers.
-        """
+        """Record the need, take tasks back from helpers that lack it, and notify all helpers."""
         self._table.add(self.run.spec, [feature])
         message = Needs(self.run.job, self._table.of(self.run.spec))
         for peer in self._helpers.scheduler.claims.peers():

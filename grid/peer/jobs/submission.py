@@ -6,8 +6,8 @@ into the peer's store, where they become blobs that are named by their hashes. I
 job's description (the `JobSpec`), chooses the peers that will store replicas of the job's log, and
 signs the spec.
 
-The blobs are pinned under a temporary name, so that the store can't evict them before the job takes
-them over. A rejected submission releases its pins and produces a one-line error.
+The blobs are pinned (marked as in use) under a temporary name, so that the store can't evict them
+before the job pins them itself. A rejected submission releases its pins and raises ControlError.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
-"""The number of connected peers to choose from for each replica that a job wants. The choice
-prefers the peers that have been running the longest.
+"""For each replica that a job wants, a submission tries to have this many connected peers to choose
+from. The choice prefers the peers that have been running the longest.
 """
 CANDIDATES_S: Final = 0.5
 """The time that a submission waits for more connections if it has too few candidates."""
@@ -105,7 +105,7 @@ class Submissions:
             ) from None
         except (KeyError, TypeError, msgspec.ValidationError) as error:
             self.store.unpin(pins)
-            raise bad_request(f"its submission is malformed ({error!r})") from None
+            raise bad_request(f"the submission is malformed ({error!r})") from None
         except StoreFull as error:
             self.store.unpin(pins)
             raise ControlError(
@@ -145,7 +145,7 @@ class Submissions:
         if self.access.refusal(spec):
             if here:
                 text = (
-                    "the database is asked from this machine, which doesn't allow jobs to use "
+                    "the database must be queried from this machine, which doesn't allow jobs to use "
                     "the network"
                 )
                 raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
@@ -162,7 +162,8 @@ class Submissions:
                     [f"on this machine or another one, type: {ALLOW_NETWORK}", *distrusting]
                 )
                 raise ControlError(Refusal.NETWORK.value, text, hint)
-            # Only a replica can lead the job, so another peer must have one.
+            # This peer can't run the job, and only a peer with a replica can lead it. The job
+            # therefore needs a second replica on another peer.
             spec = replace(
                 spec, options=replace(spec.options, replicas=max(2, spec.options.replicas))
             )
@@ -190,9 +191,7 @@ class Submissions:
     async def _make(
         self, submission: dict[str, Any], pins: str, key: bytes
     ) -> tuple[JobSpec, list[BlobRef]]:
-        """Move the submission's files into the store, and return the unsigned spec and its
-        blobs.
-        """
+        """Move the submission's files into the store. Return the unsigned spec and its blobs."""
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}

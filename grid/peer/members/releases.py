@@ -4,15 +4,17 @@
 
 - A connected machine has sent its version and its optional features in its hello, the first message
   of a connection.
-- Any member returns its row of `grid status` over the DHT, and the row includes its version.
+- Any member can be asked over the DHT (distributed hash table) for its row of `grid status`, which
+  includes its version.
 - A connection to a machine with another protocol version fails, and the failure includes that
   version's number.
 
 One old release needs special treatment. Release 19180a6 (named by its commit) uses protocol 1, so
-no connection to it can be made, but its DHT still works with ours. Its row of `grid status` has
-eight fields, and it shows a machine as "silent" unless that machine answers with exactly eight.
-This peer therefore answers it in its own format, with a request to update in the field for the
-state. That field is the only way to show a message to its user.
+we can't connect to it, but it still exchanges DHT messages with us. Its rows of `grid status` have
+eight fields, and it shows a machine as "silent" if the machine's row has any other number of
+fields. This peer therefore answers that release with a row of eight fields. The row's state field
+contains a request to update, because there is no other way to show a message to that machine's
+user.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
 """The time that an unconnected machine has to report its version. A user is waiting meanwhile."""
 ASKED_MAX: Final = 1_000
-"""The number of machines that are asked, which is as many as `grid status` lists."""
+"""The most machines that are asked for their versions. `grid status` lists no more than this."""
 REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
@@ -72,7 +74,9 @@ def read_any_info(info: bytes) -> dict[str, Any]:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A later release sends the old format if it still believes that this machine runs 19180a6.
+        # A later release also sends the old format, if it still believes that this machine runs
+        # 19180a6. The sender is then not an old machine, so its row must not be marked as
+        # incompatible.
         if version != release.UNNUMBERED:
             raise
         return row(name, owner, version=version, state=INCOMPATIBLE, user=user) | {
@@ -155,9 +159,7 @@ class Releases:
         )
 
     def with_updates(self, handler: Handler) -> Handler:
-        """Wrap a command's handler so that its reply also lists the outdated machines as
-        "updates".
-        """
+        """Wrap a command's handler, adding the outdated machines to its reply as "updates"."""
 
         async def command(call: Call) -> Any:
             return {**await handler(call), "updates": await self.outdated()}
@@ -167,8 +169,8 @@ class Releases:
     # ---- machines that can't talk to this one ----
 
     def _name(self, peer: PeerId) -> str:
-        """Return a machine's name, falling back to the saved directory if it hasn't been seen
-        lately.
+        """Return a machine's name. If the machine hasn't been seen lately, look it up in the saved
+        list of members.
         """
         if (name := self.presence.name(peer)) != peer.hex()[:8]:
             return name
@@ -201,8 +203,8 @@ class Releases:
         """
         if not _is_due(self._callers_reported, host, CALLERS_REPORTED_MAX):
             return
-        # If the address may be a member's, this peer's own attempt to connect will report it by
-        # name.
+        # If the address may belong to a member, log nothing. This peer's own attempt to connect to
+        # that member will fail too, and `_report_member` then logs the member's name.
         if not any(
             contact.ip == host and self.mesh.hello(contact.id) is None
             for contact in self.node.contacts()
@@ -261,7 +263,7 @@ def _cannot_talk(who: str, protocol: int) -> str:
         else ("a newer", HINT.replace("there", "here"))
     )
     versions = f"protocol {protocol}, and this machine has {PROTOCOL_VERSION}"
-    return f"{who} runs {age} peergrid ({versions}), so they can't talk. To mend that, {hint}"
+    return f"{who} runs {age} peergrid ({versions}), so they can't talk. To fix that, {hint}"
 
 
 def _is_due(reported: dict[Any, float], key: Any, count_max: int) -> bool:

@@ -5,7 +5,7 @@ sends the digest (a hash) of its roster when a connection opens, and whenever th
 receiver whose digest differs then pulls the statements that it lacks: it sends the names (hashes)
 of the statements that it has, and gets the others a page at a time.
 
-Each peer is pulled from in a separate task, so a slow or hostile peer can't delay the statements of
+A separate task pulls from each peer, so a slow or hostile peer can't delay the statements of
 the others. A statement that is signed here is written to disk before other peers are notified of
 it.
 """
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
 ASK_S: Final = 10.0
 PAUSE_S: Final = 0.25
-"""The pause between two requests to one peer, so that it can't keep this peer busy with verifying
-signatures.
+"""The pause between two requests to one peer. Without it, a hostile peer could keep this machine
+busy verifying signatures.
 """
 RETRY_S: Final = 2.0
 REFUSED_MAX: Final = 8_192
@@ -45,7 +45,9 @@ REFUSED_MAX: Final = 8_192
 NAMES_MAX: Final = 56_000
 """The number of statement names in one request, which is as many as fit into a message."""
 CATCH_UP_S: Final = 1.0
-"""The time limit for pulling from the neighbours before a decision. A user is waiting meanwhile."""
+"""The time limit for `catch_up`, which runs before this peer admits or revokes a member, for
+example. It is short because a user is waiting.
+"""
 SPREAD_S: Final = 3.0
 """The time that connected peers have to confirm a new statement. A user is waiting meanwhile."""
 log = logging.getLogger(__name__)
@@ -62,8 +64,8 @@ class RosterSync:
     wall_s: Callable[[], float]
     changed: Callable[[], None]
     disagrees: Callable[[PeerId, bytes], None]
-    """A function that is called with a peer and the key of an admin, if that peer has accepted the
-    admin's statements although the admin is revoked here.
+    """A function that is called when another peer has accepted statements from an admin that this
+    peer regards as revoked. Its arguments are the other peer and the admin's key.
     """
     _peer_digests: dict[PeerId, bytes] = field(default_factory=dict, init=False)
     """The latest digest from each connected peer."""
@@ -72,16 +74,19 @@ class RosterSync:
     _heard: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot, init=False)
 
     def add(self, statement: Statement) -> None:
-        """Add, save and announce a statement that was signed here. Raises MembershipError,
-        OSError.
+        """Add, save and announce a statement that this peer has signed.
+
+        Raises MembershipError or OSError.
         """
         self.roster.add(statement, self.wall_s())
         self._commit()
 
     def take(self, page: bytes, *, vouched: bool = False) -> list[bytes]:
-        """Add, save and announce a page of another peer's statements, and return their names.
+        """Add, save and announce a page (a batch) of another peer's statements, and return their
+        names.
 
-        `vouched` is passed on to `Roster.take`. Errors are logged and not raised.
+        If `vouched` is true, statements are accepted even if their signer's membership has expired.
+        Errors are logged and not raised.
         """
         before, names = self.roster.digest, []
         try:
@@ -89,9 +94,9 @@ class RosterSync:
             if self.roster.digest != before:
                 self._commit()
         except codec.CodecError as error:
-            log.debug("news of members was dropped: %s", error)
+            log.debug("malformed roster statements were dropped: %s", error)
         except OSError as error:
-            log.warning("news of members can't be saved: %s", error)
+            log.warning("the roster of members can't be saved: %s", error)
         return names
 
     def _commit(self) -> None:
@@ -125,7 +130,7 @@ class RosterSync:
         return RosterPage(self.roster.page(set(message.held)))
 
     async def spread(self) -> int:
-        """Wait briefly until all connected peers have the same roster, and return how many have."""
+        """Wait briefly for all connected peers to have this peer's roster. Return how many do."""
 
         def agreeing() -> list[bool]:
             return [
@@ -153,8 +158,8 @@ class RosterSync:
         self._heard.unpark_all()
 
     async def catch_up(self) -> None:
-        """Pull from all neighbours, in case they have statements that they haven't announced
-        yet.
+        """Pull from the peers with which this peer has a lasting connection, in case they have
+        statements that they haven't announced yet.
         """
         with trio.move_on_after(CATCH_UP_S):
             async with trio.open_nursery() as nursery:
@@ -162,7 +167,9 @@ class RosterSync:
                     nursery.start_soon(self._pull, peer)
 
     async def _follow(self, peer: PeerId) -> None:
-        """Pull from a peer until its latest digest has been pulled, or it disconnects."""
+        """Pull from a peer until this peer has fetched that peer's latest roster, or the connection
+        ends.
+        """
         pulled = None
         try:
             while (theirs := self._peer_digests.get(peer)) not in (

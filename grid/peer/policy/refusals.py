@@ -1,6 +1,6 @@
 """Summarises the network traffic that this peer has rejected since it started.
 
-The DHT, the connections between peers, and the message router each count events by name. This
+Three layers count events by name: the DHT, the connections between peers, and the router. This
 module picks out the counters that stand for rejections, and formats them for `grid status --json`
 and `grid doctor`.
 """
@@ -17,7 +17,9 @@ ORDINARY: Final = frozenset(
 )
 """The counters that record normal activity and not a rejection."""
 FLOODS: Final = ("throttled", "handshakes_delayed", "half_open_cut")
-"""The counters that stay at 0 unless a sender produces far more traffic than a peer would."""
+"""The counters that indicate a flood. They stay at 0 unless some sender produces far more traffic
+than a normal peer does.
+"""
 
 
 def refusals(**layers: Mapping[str, int]) -> dict[str, dict[str, int]]:
@@ -40,9 +42,7 @@ def check(refused: Mapping[str, Mapping[str, int]]) -> dict[str, Any]:
     """Return the line of `grid doctor` for these counts. It warns only if the port was flooded."""
     counts = ", ".join(f"{layer}: {sum(reasons.values()):,}" for layer, reasons in refused.items())
     if any(reason in reasons for reasons in refused.values() for reason in FLOODS):
-        hint = (
-            "let only the grid's machines through the firewall; for the reasons: grid status --json"
-        )
+        hint = "let only the grid's machines through the firewall; for details: grid status --json"
         return {
             "name": "refused",
             "ok": None,

@@ -30,12 +30,16 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
         path = os.path.abspath(os.path.expanduser(re.sub(":r[ow]$", "", text)))
         if not os.path.exists(path):
             raise ConfigError(
-                "usage", f"there is no {path} to share", "name a folder: --share PATH, or PATH:rw"
+                "usage",
+                f"can't share {path}: it doesn't exist",
+                "name a folder: --share PATH, or PATH:rw",
             )
         real = os.path.realpath(path)
         if real in ("/", "/dev") or is_within(real, "/proc"):
             raise ConfigError(
-                "usage", f"sharing {path} would undo the sandbox", "name the folders that jobs need"
+                "usage",
+                f"sharing {path} would defeat the sandbox",
+                "name the folders that jobs need",
             )
         shares.append(path + ":rw" * text.endswith(":rw"))
     return tuple(shares)
@@ -51,7 +55,7 @@ def shares_in_environment() -> list[str]:
 def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
     """Return this peer's sandbox configuration, or None if bubblewrap can't be used here.
 
-    Raises ConfigError if a shared path is invalid or lies inside the peer's home folder.
+    Raises ConfigError if a shared path is invalid or lies inside `home`, the peer's data folder.
     """
     if not probe.bwrap:
         return None
@@ -59,9 +63,12 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
     for path in (share.removesuffix(":rw") for share in shares):
         if is_within(os.path.realpath(path), os.path.realpath(home.path)):
             raise ConfigError(
-                "usage", f"{path} is the peer's own, which no job may see", "share another folder"
+                "usage",
+                f"{path} is in the peer's data folder, which no job may see",
+                "share another folder",
             )
-    # The default location of homes is hidden too. Over NFS, it may contain other machines' homes.
+    # The folder in which peers keep their data by default is hidden too. If it is on NFS, it may
+    # contain other machines' data.
     hidden = home.path, platformdirs.user_state_path("peergrid")
     return Sandbox(
         probe.bwrap,

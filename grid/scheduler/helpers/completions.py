@@ -1,17 +1,19 @@
-"""Takes in the results and failures that other peers send to a job's leader.
+"""Receives the results and failures that other peers send to a job's leader.
 
-A peer that runs tasks for the leader is a *helper*. It sends its results in signed, numbered
-*batches*, and repeats each batch until the leader acknowledges it. The numbering restarts with each
-*session* of the helper. A small result is contained in the batch. A large result is named as a
-blob, which the leader fetches.
+The leader is the peer that runs the job's script. The script *declares* tasks to the leader, in
+*stages* such as one `map` call. A peer that runs tasks for the leader is a *helper*. It sends its
+results in signed, numbered *batches* (`Completion` messages), and repeats each batch until the
+leader acknowledges it. The numbering restarts with each *session* of the helper. A small result is
+contained in the batch. For a large result, the batch has only the hash of a file (a blob), which
+the leader fetches.
 
 - Each batch counts once, however often it is sent.
 - A helper may forget its results once they are acknowledged, and a later leader must still know
   them. A batch is therefore acknowledged only when all its results have arrived and the job's log
   has committed them.
-- An invalid result, such as one for tasks that the sender was not granted, is skipped. The rest of
-  its batch still counts.
-- Taking in a batch never blocks. Large results are fetched in the background, a few at a time from
+- An invalid result, such as one for tasks that were not assigned to the sender, is skipped. The
+  rest of its batch still counts.
+- Receiving a batch never blocks. Large results are fetched in the background, a few at a time from
   each peer.
 """
 
@@ -51,8 +53,9 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 FETCHES_MAX = 2
-"""The large results of this many batches are fetched from one peer at once. One transfer keeps the
-link busy while the next is being requested. With more transfers, all of them would finish late.
+"""The number of batches whose large results are fetched from one peer at once. One transfer keeps
+the link busy while the next is being requested. More transfers would only share the bandwidth, and
+delay each other.
 """
 SESSIONS_MAX = 4_096
 """This many sessions are remembered. A repeated batch of a forgotten session may be counted twice
@@ -60,7 +63,8 @@ in the statistics of executed tasks.
 """
 UNDECLARED_MAX = 4_096
 """After a change of leader, results may arrive before the restarted script has declared their tasks
-again. Up to this many of them wait for that. Further ones are dropped, and their tasks run again.
+again. Up to this many results are kept until then. Any others are dropped, and their tasks run
+again.
 """
 log = logging.getLogger(__name__)
 
@@ -77,8 +81,8 @@ class Completions:
         nursery: trio.Nursery,
         on_missing: Callable[[PeerId, str], None],
     ) -> None:
-        """`on_missing` is called with a peer and the reason when one of its results can't be
-        fetched.
+        """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
+        `on_missing` is called with the peer and the reason.
         """
         self._scheduler = scheduler
         self._data = data
@@ -89,9 +93,7 @@ class Completions:
         self.backlog_s = 0.0
         """The estimated time until all announced large results have arrived."""
         self._transfers: dict[_Transfer, None] = {}
-        """The large results that are being fetched or wait for that, in order of their
-        announcement.
-        """
+        """The large results that are being fetched or are queued for fetching, oldest first."""
         self._sessions: OrderedDict[tuple[PeerId, int], _Session] = OrderedDict()
         self._undeclared: dict[int, deque[_Undeclared]] = {}
         self._undeclared_count = 0
@@ -106,14 +108,15 @@ class Completions:
         """
         signer, completion = open_signed(signed, COMPLETION_DOMAIN, Completion)
         if signer != peer or completion.job != self._scheduler.job:
-            raise RefusedError("a completion that is not its sender's, or of another job")
-        # This peer may hand in results from its time as a helper. If it has since started a new
-        # branch of the job's log, the epochs have restarted, so those results can name a higher
-        # epoch.
+            raise RefusedError("the batch was not signed by its sender, or belongs to another job")
+        # The leader also passes in the results that it computed while it was still a helper. Those
+        # may name a higher epoch than the current one, because epochs restart when a peer continues
+        # the job without a majority (on a new branch of the log). So its own batches skip the
+        # check.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
             raise FencedError(
-                f"a completion of epoch {completion.epoch} at a leader of {self._epoch}"
+                f"the batch is for epoch {completion.epoch}, but the leader's is {self._epoch}"
             )
         key = (peer, completion.session)
         session = self._sessions.setdefault(key, _Session())
@@ -122,7 +125,7 @@ class Completions:
             self._sessions.popitem(last=False)
         if session.fetching >= UNACKNOWLEDGED_MAX:
             raise RefusedError(
-                f"the helper has {session.fetching} unacknowledged batches, too many"
+                f"the helper has too many unacknowledged batches ({session.fetching})"
             )
         if not session.received.add(completion.number, completion.number + 1):
             self._acknowledge(key, session)
@@ -164,9 +167,7 @@ class Completions:
                 self._outgoing.post(peer, Accepted(self._scheduler.job, last, number))
 
     def _end(self, batch: _Batch) -> None:
-        """Note that one part of a batch is finished, and acknowledge the batch after its last
-        part.
-        """
+        """Count one of `batch.parts` as finished, and acknowledge the batch if none is left."""
         batch.parts -= 1
         if batch.parts == 0:
             batch.session.taken.add(batch.number, batch.number + 1)
@@ -199,18 +200,18 @@ class Completions:
         try:
             if not 0 <= result.first <= result.lo:
                 raise RefusedError(
-                    f"task {result.lo} is not in a segment that starts at {result.first}"
+                    f"results that start at task {result.first} can't include task {result.lo}"
                 )
             if result.segment:
                 scheduler.check_segment(result.stage, result.lo, result.segment)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
-            log.debug("a result of %s was refused: %s", peer.hex()[:8], error)
+            log.debug("a result from %s was refused: %s", peer.hex()[:8], error)
             payloads.release(body)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
-        """Return True if the result is for an earlier leader's tasks that may yet be declared
-        again.
+        """Return True if the result's tasks come from an earlier leader, and the restarted script
+        may still declare them again.
         """
         if (
             self._scheduler.replayer is None
@@ -253,18 +254,20 @@ class Completions:
             if failure.segment:
                 self._scheduler.check_segment(failure.stage, failure.index, failure.segment)
             elif epoch != self._epoch:
-                raise RefusedError("a failure of an earlier epoch that doesn't name its arguments")
+                raise RefusedError(
+                    "a failure from an earlier epoch must identify its task's arguments"
+                )
             self._scheduler.gate.failure(
                 peer, failure.stage, failure.function, failed, failure.exception
             )
         except RefusedError as error:
-            log.debug("a failure of %s was refused: %s", peer.hex()[:8], error)
+            log.debug("a failure reported by %s was refused: %s", peer.hex()[:8], error)
 
     async def _fetch(self, batch: _Batch, results: list[_Transfer]) -> None:
         """Fetch the large results of a batch.
 
-        If a result can't be fetched, its tasks run again later, because no peer claims them any
-        more.
+        If a result can't be fetched, the batch is still acknowledged. The helper then stops listing
+        those tasks in its heartbeats, so the leader queues them again.
         """
         async with batch.session.fetches:
             for coming in results:
@@ -293,7 +296,8 @@ class Completions:
         Call this once per heartbeat.
         """
         rate, size = self._data.bytes_per_s, 0
-        # Without a measured rate, not even one chunk has arrived yet. That gives an upper bound.
+        # If no rate has been measured, not even one chunk has arrived yet. The rate is then at most
+        # one chunk in the time since the oldest transfer was queued.
         if rate is None and (first := next(iter(self._transfers), None)):
             rate = min(first.result.size, CHUNK_BYTES) / max(
                 trio.current_time() - first.since_s, 1e-6
@@ -338,13 +342,15 @@ class _Batch:
     number: int
     public_key: bytes
     parts: int = 1
-    """The number of unfinished parts. The batch itself is one, and so is each `_Undeclared`
-    result.
+    """The number of steps left before the batch can be acknowledged. Receiving the batch is one
+    step, and each of its `_Undeclared` results adds another.
     """
 
 
 class _Undeclared(NamedTuple):
-    """A result for an earlier leader that waits until its tasks are declared again."""
+    """A result of a task that an earlier leader assigned. It waits until the restarted script
+    declares the task again.
+    """
 
     peer: PeerId
     result: ResultRange

@@ -2,5 +2,5 @@
 
 - `driver_output.py` copies the script's stdout and stderr into the job's log.
 - `output_search.py` finds the files that the job has created or changed, and applies the limits.
-- `output_files.py` stores those files as blobs when the script has ended.
+- `output_files.py` copies those files into the peer's store when the script has ended.
 """

@@ -14,8 +14,8 @@ Counting the calls is not enough to find them in the record, for three reasons:
 
 1. A script may behave differently the second time, and a result must never go to a call with other
    arguments. Calls are therefore matched by their function and their arguments.
-2. The arguments of consecutive tasks are pickled together in a *segment*, and the grouping of
-   submitted calls may differ between runs. Such calls are therefore matched one by one.
+2. The arguments of consecutive tasks are pickled together in a *segment*. Calls of `grid.submit`
+   may be grouped into different segments in each run, so they are matched one by one.
 3. A script that takes results as they finish may choose its next call by which result came first.
    Such results are therefore delivered in their recorded order.
 
@@ -26,7 +26,7 @@ loses time, but never gets the result of a different call.
 An example. A script maps `f` over 1,000 items and prints each result. Its leader dies when 600
 results are in the log and 550 lines have been shown. On the new leader, the script calls `map`
 again with the same arguments, and gets the 600 results at once. Its first 550 lines are suppressed.
-Helpers keep running the tasks that they already hold, and the remaining tasks are queued.
+Other peers keep running the tasks that they already hold, and the remaining tasks are queued.
 
 - `replayer.py` connects a replay to the scheduler, and fetches recorded results from other peers.
 - `matching.py` decides which recorded results belong to the script's calls. Read it first.

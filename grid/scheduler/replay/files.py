@@ -6,8 +6,8 @@ folder that its finished tasks have already filled. The leader therefore writes 
 job's log, and the restarted script gets the recorded answers.
 
 - Equal requests get their recorded answers in order. A recorded change is not made again.
-- A change is made only after all earlier events are committed to the log, so that a later run will
-  get to the same change. The script gets the answer only after the change is committed too.
+- A change is made only after all earlier events are committed to the log, so that a rerun reaches
+  the same request. The script gets the answer only after that answer is committed too.
 - If the script makes a change that is not in the record, the recorded answers about the same paths
   are not used any more.
 
@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 LISTINGS_BYTES_MAX: Final = 4 << 20
-"""Listings are recorded until all answers together take this much room in each snapshot of the log.
-That is enough for about 80,000 files.
+"""Every snapshot of the log contains all recorded answers. Once they reach this total size,
+listings are not recorded any more. The limit is enough for about 80,000 files.
 """
 CHANGES_BYTES_MAX: Final = 2 * LISTINGS_BYTES_MAX
 """Changes are recorded up to this higher limit, because repeating a change does more harm."""
@@ -55,7 +55,9 @@ class RecordedFiles:
         self._data = data
         self._bytes = sum(map(_size, job_state.answers))
         self._changed: set[str] = set()
-        """The recorded paths that this run has changed in a way that the record does not have."""
+        """The paths whose recorded answers are obsolete, because this run has made a change to them
+        that is not in the record.
+        """
         self._recorded: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
         for event in job_state.answers:
             self._recorded.setdefault((event.loop, event.request), deque()).append(event)
@@ -63,16 +65,14 @@ class RecordedFiles:
         if self._bytes >= LISTINGS_BYTES_MAX:
             recorder.tell(
                 "files",
-                "the script runs again, and not all that it did in grid:// is on record: "
+                "the script runs again, but some of its requests to grid:// were not recorded: "
                 "check its files",
             )
 
     async def serve(
         self, post: Callable[[wire.ToChild], None], message: wire.Files, body: bytes
     ) -> None:
-        """Answer a request through `post`. No answer is sent if this peer has lost the
-        leadership.
-        """
+        """Answer a request through `post`, unless this peer has stopped being the job's leader."""
         try:
             with contextlib.suppress(NotLeadingError):
                 post(wire.Reply(message.id, text=await self._answer(body)))
@@ -81,7 +81,8 @@ class RecordedFiles:
             post(wire.Reply(message.id, error=in_one_line(error)))
 
     def forget(self) -> None:
-        """Drop the unused answers up to the current loop, after a checkpoint or the script's end.
+        """Drop the unused answers that were recorded for `self.loop` or earlier. Call this after a
+        checkpoint, or when the script has ended.
 
         The user is warned if the earlier run made a change that this run has not repeated.
         """
@@ -113,8 +114,9 @@ class RecordedFiles:
         if isinstance(request, file_requests.Write):
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
-            # A write that must not overwrite is how a lock is taken. A lock may contain the
-            # machine's name, so its contents are left out of the request's identity.
+            # Scripts take a lock by writing a file that must not exist yet. Such a file may contain
+            # the machine's name, which differs on a new leader. So its contents are not hashed, and
+            # the request still matches its record.
             for path in staged if request.overwrite else ():
                 with exchange.open(path) as file:
                     await trio.to_thread.run_sync(

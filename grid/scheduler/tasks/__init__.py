@@ -1,8 +1,10 @@
-"""Tracks each task of a job on the job's leader, from the task's declaration to its result.
+"""Tracks each task of a job on the job's leader, which is the peer that runs the script.
+
+A task is tracked from the moment the script declares (submits) it until its result is delivered.
 
 - `dispatcher.py` queues declared tasks and delivers their results. Read it first.
 - `result_gate.py` defines the interface through which results reach the dispatcher.
 - `claims.py` knows which other peer holds which tasks, and finds the tasks that are lost.
-- `granted.py` knows which tasks each other peer is entitled to report on.
+- `granted.py` knows which tasks each other peer was given, and so may send results for.
 - `speculation.py` finds late tasks, so that they can be started a second time.
 """

@@ -1,12 +1,13 @@
 """Defines the interface through which every result and failure reaches a job's scheduler.
 
-An ordinary job believes the first result of each task, so its `OpenGate` passes results straight
+An ordinary job accepts the first result of each task, so its `OpenGate` passes results straight
 on. A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead.
 That gate holds a result back until it has been checked. It also decides which peer runs which task,
 because a check is a second run of a task on a machine that the gate has chosen.
 
 The gate runs on the job's *leader*, the peer that runs the script. *Helpers* are the other peers
-that run the job's tasks. The rest of the scheduler knows only the `ResultGate` protocol.
+that run the job's tasks, which they get in signed lists called *grants*. A *stage* is the tasks of
+one `map` or one function. The rest of the scheduler knows only the `ResultGate` protocol.
 """
 
 from __future__ import annotations
@@ -50,7 +51,9 @@ class ResultGate(Protocol):
     allows_referrals: bool
     """True if helpers may take tasks from each other. Otherwise only the leader grants tasks."""
     shortage: str
-    """A sentence about the machines that are lacking for checks, or "" if none is lacking."""
+    """A sentence that says which kind of machine the job lacks for its checks, or "" if it lacks
+    none.
+    """
 
     # ---- what tasks report ----
 
@@ -75,17 +78,21 @@ class ResultGate(Protocol):
         """Return True if a task's output is a notice for the gate, and must not be shown."""
 
     def admit_call(self, peer: PeerId, stage: int) -> bool:
-        """Note that a task of `stage` makes calls itself. Return whether it may do so on `peer`."""
+        """Note that a task of `stage` makes grid calls of its own. Return whether such a task may
+        run on `peer`.
+        """
 
     # ---- who runs which task ----
 
     def has_caught(self, peer: PeerId) -> bool:
-        """Return True if the peer is quarantined for returning a wrong result."""
+        """Return True if the peer is excluded from the job for returning a wrong result."""
 
     def assign(
         self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
     ) -> Granting:
-        """Choose tasks for a helper that asks. `by_stealing` makes the ordinary choice."""
+        """Choose tasks for a helper that asks for work. Calling `by_stealing` chooses them as in a
+        job without `--verify`.
+        """
 
     def declined(self, work: TaskRange) -> None:
         """Note that a helper has declined these tasks, and that they are in the queue again."""

@@ -1,9 +1,13 @@
 """Hands out the tasks of a job with `--verify`, and reports when no machine can check them.
 
-In an ordinary job, helpers take tasks from each other. With verification, the job's leader must
-control which machine runs which task, so it grants all tasks itself, a few at a time. A check is a
-second run of a task on a peer that the `Validator` has chosen. A peer gets its checks before any
-new tasks, because finished results are waiting for those checks.
+The job's leader is the peer that runs its script, and helpers are the other peers that run its
+tasks. In an ordinary job, helpers take tasks from each other. With verification, the leader must
+control which machine runs which task. It therefore hands out all tasks itself, in small batches
+called grants.
+
+A check is a second run of a task on a peer that the `Validator` has chosen. A peer gets its checks
+before any new tasks, because finished results are waiting for those checks. A stage is the tasks of
+one `map` or one function.
 """
 
 from __future__ import annotations
@@ -28,8 +32,8 @@ if TYPE_CHECKING:
 GRANT_S: Final = 0.5
 """One grant contains about this many seconds of work for each of the helper's slots."""
 AHEAD_TASKS_MAX: Final = 2048
-"""A helper holds at most this many tasks. It can produce tiny results faster than the leader hashes
-them, and its heartbeats would be stuck behind too many of those results.
+"""The most tasks that a helper may hold. A helper can produce tiny results faster than the leader
+hashes them. Without a limit, its heartbeats would be delayed behind a long queue of results.
 """
 UNANSWERED_MAX: Final = 3
 """The user is notified when more than this many requests for one check are unanswered."""
@@ -38,7 +42,7 @@ UNANSWERED_MAX: Final = 3
 class Assignment:
     """Chooses the tasks for each peer of one job, including the leader itself.
 
-    The job fails if a machine that it needs is lacking for more than `wait_s` seconds.
+    The job fails if it waits more than `wait_s` seconds for a suitable machine.
     """
 
     def __init__(self, context: GateContext, verifier: Verifier, wait_s: float) -> None:
@@ -100,7 +104,11 @@ class Assignment:
         return found
 
     def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
-        """Take a helper's next tasks: its checks, then new tasks, or else copies of late tasks."""
+        """Remove a helper's next tasks from the queues, and return them.
+
+        Its checks come first, and then new tasks. If there are neither, it gets second runs of
+        tasks that are late on other peers.
+        """
         speculator, due = self._speculator, self._validator.due[peer]
         works: list[TaskRange] = []
         free = float(max(1, steal.slots))
@@ -127,7 +135,9 @@ class Assignment:
         return works
 
     def put_back(self, works: list[TaskRange]) -> None:
-        """Queue tasks again that a helper did not get after all. A check returns to its checker."""
+        """Requeue tasks that a helper did not get after all. A check goes back into the queue of
+        the peer that was chosen for it.
+        """
         for stage, lo, hi in works:
             if stage in self._scheduler.ledger:
                 for task in RangeSet(self._validator.open[stage].intersect(lo, hi)).indexes():
@@ -160,7 +170,7 @@ class Assignment:
                     count -= hi - lo
 
     def hand_out(self) -> None:
-        """Queue the leader's own checks, and poke the idle helpers for which there is work."""
+        """Queue the leader's own checks, and notify the idle helpers for which there is work."""
         runner, due = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
@@ -182,7 +192,9 @@ class Assignment:
         if not shortage or installing:
             self._shortage_since_s = now_s
         elif now_s - self._shortage_since_s > self._wait_s:
-            self.verifier.account.fail(f"{shortage}. Have one join, or submit with --verify none")
+            self.verifier.account.fail(
+                f"{shortage}. Add such a machine, or submit with --verify none"
+            )
         elif now_s - self._shortage_since_s > PATIENCE_S:
             self.verifier.account.tell(
                 shortage, f"{shortage}; waiting up to {self._wait_s:g} s for one"
@@ -190,8 +202,8 @@ class Assignment:
         return shortage
 
     def _shortages(self) -> Iterator[str]:
-        """Yield a sentence for each stage that lacks a machine. Also report checks that are
-        overdue.
+        """Yield a sentence for each stage that lacks a suitable machine, and report overdue
+        checks.
         """
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()

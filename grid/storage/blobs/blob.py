@@ -71,7 +71,7 @@ class BlobUnavailable(Exception):
         self.tried = dict(tried)
         reasons = "; ".join(f"{peer.hex()[:12]}: {why}" for peer, why in self.tried.items())
         super().__init__(
-            f"blob {blob.hex()[:12]} is nowhere to be had ({reasons or 'no holder is known'})"
+            f"blob {blob.hex()[:12]} is not available from any peer ({reasons or 'no holder is known'})"
         )
 
 
@@ -92,7 +92,7 @@ def blob_id(*buffers: Buffer) -> BlobId:
 def blob_id_from_hex(text: str) -> BlobId:
     """Parse a blob name from 64 lower-case hex digits. Raises ValueError for any other text."""
     if len(text) != 2 * BLOB_ID_BYTES or text.strip("0123456789abcdef"):
-        raise ValueError(f"{text[:80]!r} is no blob name")
+        raise ValueError(f"{text[:80]!r} is not a valid blob name")
     return BlobId(bytes.fromhex(text))
 
 

@@ -63,8 +63,10 @@ class InputTree:
     async def open(
         cls, store: BlobStore, blobs: BlobPaths, manifest: Path, folder: Path
     ) -> InputTree:
-        """Read the manifest and create the folder. Raises ValueError if the manifest is invalid,
-        and OSError.
+        """Read the manifest and create the folder.
+
+        Raises ValueError if the manifest is invalid, and OSError if the disk can't be read or
+        written.
         """
         checked = await store.disk.run(Manifest.read, manifest)
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
@@ -128,7 +130,7 @@ class InputTree:
                 raise StoreFull(
                     self.folder,
                     size,
-                    "the job's input files take more than it may: see grid join --scratch",
+                    "the job's input files exceed its disk limit: see grid join --scratch",
                 )
             path = await self._blobs.path(pack.blob, pack.size)
             self.room_bytes -= size
@@ -145,7 +147,8 @@ class InputTree:
     def _present(self, file: InputFile) -> bool:
         """Return whether an extracted file is still in place, read-only and of the right size.
 
-        The `stat` call blocks, but running it in a thread would take fifty times as long.
+        The `stat` call blocks the event loop briefly. That is accepted, because running it in a
+        thread would take fifty times as long.
         """
         try:
             status = os.lstat(self.folder / file.name)

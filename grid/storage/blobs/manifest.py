@@ -99,7 +99,9 @@ class Manifest:
         except (ValueError, RecursionError, msgspec.ValidationError) as error:
             raise ValueError(f"the list of input files can't be read: {error}") from None
         if len(rows) > FILES_MAX:
-            raise ValueError(f"{len(rows)} input files are listed, at most {FILES_MAX} are allowed")
+            raise ValueError(
+                f"{len(rows)} input files are listed, but at most {FILES_MAX} are allowed"
+            )
         return cls(map(_checked, rows))
 
 
@@ -107,21 +109,21 @@ def _checked(row: _Row) -> InputFile:
     try:
         name_bytes = os.fsencode(row.name)
     except UnicodeEncodeError:
-        raise ValueError(f"{row.name!r} is no name for an input file") from None
+        raise ValueError(f"{row.name!r} is not a valid name for an input file") from None
     parts = name_bytes.split(b"/")
     if (
         len(name_bytes) > NAME_BYTES_MAX
         or b"\0" in name_bytes
         or any(part in (b"", b".", b"..") or len(part) > PART_BYTES_MAX for part in parts)
     ):
-        raise ValueError(f"{row.name[:200]!r} is no name for an input file")
+        raise ValueError(f"{row.name[:200]!r} is not a valid name for an input file")
     if not (0 <= row.size <= BLOB_BYTES_MAX and 0 <= row.offset <= BLOB_BYTES_MAX - row.size):
-        raise ValueError(f"input file {row.name!r} has an absurd size or offset")
+        raise ValueError(f"input file {row.name!r} has an invalid size or offset")
     mode, changed_s = 0o444, 0.0
     match row.state:
         case [int(mode), int() | float() as changed_s]:
             if not 0 <= changed_s < TIME_MAX:
-                raise ValueError(f"input file {row.name!r} has an absurd time")
+                raise ValueError(f"input file {row.name!r} has an invalid modification time")
     return InputFile(
         row.name, row.size, blob_id_from_hex(row.pack), row.offset, mode & 0o777, changed_s
     )

@@ -1,4 +1,4 @@
-"""Records which blobs the blob store must not evict.
+"""Records which blobs (files named by their hashes) the blob store must not evict.
 
 A pin says that an owner needs a blob. An owner is any string, usually derived from a job's id. The
 store evicts only blobs that have no pin. A blob can be pinned before it is in the store, so that it
@@ -10,8 +10,8 @@ from __future__ import annotations
 from grid.storage.blobs.blob import BlobId
 
 OWNER_SHARE = 0.9
-"""The share that one owner may pin of the space that other owners have not pinned. A job may need a
-lot of space, for example for a shuffle, but some must remain for the next job.
+"""An owner may pin this fraction of the space that other owners have left unpinned. A job may need
+a lot of space, for example for a shuffle, but some must remain for the next job.
 """
 
 

@@ -6,9 +6,9 @@ peer can ask for:
 - a range of a blob that is in this peer's store;
 - a chunk that has already arrived of a blob that this peer is still downloading;
 - the list of a blob's chunk hashes;
-- the chunks that this peer has of a blob, and the other peers that are downloading it.
+- a blob's status: which of its chunks this peer has, and which other peers are downloading it.
 
-The server remembers which peers have asked the last question, and includes them in its later
+The server remembers which peers have asked for a blob's status, and includes them in its later
 answers. Peers that download the same blob thus find each other and exchange chunks. The peer that
 had the blob first then has to send it only about once.
 """
@@ -49,8 +49,8 @@ that asked most recently, so over time they all learn of each other.
 PEERS_NAMED = 8
 """The number of other downloading peers that one answer names."""
 FETCHING_S = 10.0
-"""The time after a peer's last query at which we assume that it has finished or abandoned its
-download.
+"""A peer that has not asked for a blob's status for this long is assumed to have finished or
+abandoned its download.
 """
 
 
@@ -132,7 +132,9 @@ class BlobServer:
         Raises BlobMissing, or ValueError if `first` or `count` is out of range.
         """
         if first < 0 or not 0 < count <= HASH_LIST_CHUNKS_MAX:
-            raise ValueError(f"{count} chunks from {first} on are no part of a list")
+            raise ValueError(
+                f"invalid range of chunk hashes: first is {first} and count is {count}"
+            )
         size = self._store.size(blob)
         if size is None or not await self._store.intact(blob):
             raise BlobMissing(blob.hex())

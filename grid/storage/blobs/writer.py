@@ -76,8 +76,8 @@ class Writer:
         os.ftruncate(self._fd, size)
 
     async def recheck(self, hashes: bytes) -> None:
-        """Set `have` to the chunks in the file that match `hashes`, which has 32 bytes for each
-        chunk.
+        """Set `have` to the chunks in the file whose hashes match. `hashes` holds the expected
+        32-byte hash of each chunk.
         """
         if len(hashes) != self.chunks * BLOB_ID_BYTES:
             raise ValueError(
@@ -131,7 +131,9 @@ class Writer:
         found = await self._disk.run(self._whole, durable)
         if found != self.blob:
             self.have.clear()
-            raise BadBlob(f"{found.hex()[:12]} came for blob {self.blob.hex()[:12]}")
+            raise BadBlob(
+                f"the data for blob {self.blob.hex()[:12]} has the hash {found.hex()[:12]}"
+            )
         self._shut()
         self._ended(True, False)
         await self._publish(self._path, durable, owner)

@@ -1,4 +1,4 @@
-"""The entry point of a zygote, the process that forks a job's workers and its driver.
+"""The entry point of a zygote, the process that forks a job's workers and its script's process.
 
 The daemon runs this file with the job's interpreter:
 
@@ -83,8 +83,9 @@ class Spawning:
 
         def add(call: patches.Call) -> None:
             if call.error is None:
-                # multiprocessing's fork server passes the name "ignore". It would run the script
-                # before our finders are installed, so don't let it import the script.
+                # The name is "ignore" when multiprocessing starts its fork server. That server
+                # would import the job's script before our finders are installed, so remove the keys
+                # that make it do so.
                 if call.argument(0, "name") == "ignore":
                     call.result.pop("init_main_from_path", None)
                     call.result.pop("init_main_from_name", None)
@@ -109,7 +110,9 @@ def _drop_options(module: Any) -> None:
 
 
 def _register(registry: Any) -> None:
-    """Register grid:// with fsspec. Our entry point normally does that, but is not visible here."""
+    """Register grid:// with fsspec. fsspec normally finds it through peergrid's package metadata,
+    but the job's environment need not contain that metadata.
+    """
     registry.register_implementation("grid", "grid.data.filesystem.GridFileSystem", clobber=True)
 
 
@@ -146,9 +149,7 @@ def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False
 
 
 def prepare(arguments: list[str]) -> int:
-    """Set up imports from the command-line arguments, and return the control socket's
-    descriptor.
-    """
+    """Set up imports as the arguments say. Return the descriptor of the socket to the daemon."""
     control = -1
     own: dict[str, str] = {}
     fallback: dict[str, str] = {}

@@ -59,10 +59,11 @@ def main(sock: socket.socket) -> int:
 
 
 def _attach(channel: Channel, setup: wire.Setup) -> Session:
-    """Create the session for the script's grid calls.
+    """Create the session, which sends the script's grid calls to the daemon.
 
-    After a change of leader, the script is run again (replayed). The session must then also answer
-    requests to compare the script's arguments with the recorded ones.
+    If another machine takes the job over, it runs the script again (a replay), and reuses the
+    recorded results of calls with equal arguments. During a replay, the session therefore also
+    answers the daemon's requests to compare a call's arguments with the recorded ones.
     """
     if not setup.replay:
         return current.attach(channel, setup)
@@ -75,7 +76,9 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
 
 
 def _renew_streams() -> None:
-    """Replace the zygote's standard streams with new ones. stdout and stderr are line-buffered."""
+    """Replace the standard streams that were inherited from the forking process. The new stdout and
+    stderr are line-buffered.
+    """
     for name, fd, mode in (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w")):
         stream: Any = open(fd, mode, encoding="utf-8", errors=errors_of(fd), closefd=False)  # noqa: SIM115
         stream.reconfigure(line_buffering=fd > 0)
@@ -91,7 +94,8 @@ def report(error: BaseException, setup: wire.Setup) -> int:
         trace = trace.tb_next
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)
-    # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT.
+    # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT. This
+    # module has caught the exception, so it must do the same itself.
     if isinstance(error, KeyboardInterrupt):
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()

@@ -40,22 +40,24 @@ from grid.worker.child.prints import Prints
 FLUSH_NS: Final = 50_000_000
 """The longest time that results are collected before they are sent."""
 GIVE_BACK_NS: Final = 250_000_000
-"""The run time after which a bundle's unstarted tasks are returned, so that other workers can run
-them. It is several times a bundle's intended duration, so the estimate must have been wrong.
+"""If a bundle has run for this long, its unstarted tasks are returned to the daemon, so that other
+workers can run them. Bundles are sized to take a fraction of this time, so its tasks must be slower
+than estimated.
 """
 FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
 
-Even with one more small result, a segment then stays below the 64 KiB that peers send inside a
-message. The limit also ensures that a result with an out-of-band buffer is sent at once. Such a
-buffer is not copied, so a later task could otherwise modify it.
+Peers can send up to 64 KiB of results inside a message, and a segment stays below that even with
+one more small result. The limit also ensures that a result with a large buffer is sent at once.
+Pickle refers to such a buffer without copying it, so a later task could otherwise modify it.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
 its path is sent.
 
-The socket would cost two more copies in the daemon, which all results pass through. A segment that
-exceeds the socket's buffer would also wake both processes several times.
+All results pass through the daemon, which would have to copy the data two more times if it came
+through the socket. A segment that exceeds the socket's buffer would also wake both processes
+several times.
 """
 TINY_MAX: Final = 1 << 14
 """The most scalar results in one segment. Each takes at most 9 bytes, except for huge integers."""
@@ -65,9 +67,7 @@ TEXT_MAX: Final = 64 << 10
 """The most characters in a traceback or an error message."""
 NAME_CHARS_MAX: Final = 1_000
 TINY: Final = frozenset({int, float, bool, type(None)})
-"""The types of results that are small and immutable. Pickling them can wait, and is done in
-bulk.
-"""
+"""The types of results that are small and immutable. Such results are pickled later, in bulk."""
 assert FLUSH_BYTES <= OUT_OF_BAND_BYTES
 assert FLUSH_BYTES < INLINE_BYTES_MAX <= wire.INLINE_BYTES_MAX
 
@@ -81,8 +81,8 @@ class Reporter:
 
     def __init__(self, session: Session, prints: Prints, folder: Folder | None = None) -> None:
         self.tiny: list[Any] = []
-        """The results that wait to be pickled. Append only `tiny_types`, and pass others to
-        `keep`.
+        """Small results that are not pickled yet. Append only values whose type is in `tiny_types`,
+        and pass other values to `keep`.
         """
         self.flush_at_ns = 0
         """The time at which the next flush is due, on the monotonic clock."""
@@ -111,12 +111,14 @@ class Reporter:
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return `call` unchanged. Under `--verify`, a subclass wraps it to watch what it reads."""
+        """Return `call` unchanged. With `--verify`, a subclass wraps it to observe the task's
+        reads.
+        """
         return call
 
     def take(self, count: int) -> int:
-        """Mark up to `count` more tasks as started, so that `give_back` skips them. Return how
-        many.
+        """Mark up to `count` more tasks as started, so that `give_back` does not return them to the
+        daemon. Return the number of tasks marked.
         """
         with self._lock:
             self._files_taken_until = self._begun
@@ -173,8 +175,8 @@ class Reporter:
     def take_files(self, index: int) -> bool:
         """Attach the files that have changed since the last call to the result of task `index`.
 
-        If that task is already reported, use the first unreported task. Return True if any file
-        changed.
+        If that task is already reported, attach them to the first unreported task. Return True if
+        any file changed.
         """
         assert self._folder is not None
         # Without the lock, the clock thread could find no changes after we have taken them, and
@@ -188,10 +190,9 @@ class Reporter:
         return outside_writes.current.take()
 
     def take_prints(self, index: int) -> bool:
-        """Attach new output on stdout to the result of task `index`, and return True if there is
-        any.
+        """Attach new text from stdout to the result of task `index`. Return True if there was any.
 
-        If that task is already reported, use the first unreported task.
+        If that task is already reported, attach the text to the first unreported task.
         """
         with self._lock:
             data = self._prints.take()
@@ -221,9 +222,10 @@ class Reporter:
     def flush(self, now_ns: int = 0, printed: bool = True) -> None:
         """Send the results collected so far.
 
-        `printed` means that C code may have written to stdout since the last `take_prints`. If a
-        task has modified a stored object that other tasks share, the results can't be trusted. The
-        worker then exits instead of sending them.
+        Set `printed` if C code may have written to stdout since the last `take_prints`.
+
+        Tasks in one worker share the objects from `grid.put`. If a task has modified such an
+        object, other tasks' results may be wrong. The worker then exits instead of sending them.
         """
         with self._lock:
             self._prints.flush()
@@ -273,10 +275,9 @@ class Reporter:
         )
 
     def flush_stale(self) -> None:
-        """Send overdue results, unless their tasks may have written files that are not attached
-        yet.
+        """Send overdue results. The clock thread calls this method.
 
-        The clock thread calls this method.
+        Nothing is sent if the finished tasks may have written files that are not attached yet.
         """
         with self._lock:
             # A flush would check stored objects for changes, which is unsafe while a task uses
@@ -334,8 +335,8 @@ class Reporter:
                 ]
             if changes.size_of(files) > FAILED_BYTES_MAX:
                 text = (
-                    f"grid: the task failed, and {len(files)} files that it left "
-                    "are too large to come with its error\n"
+                    f"grid: the task failed, and the {len(files)} files that it wrote "
+                    "are too large to be sent with its error\n"
                 )
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
                 named = [
@@ -352,8 +353,8 @@ class Reporter:
             )
 
     def _stored(self, printed: Change) -> Change:
-        """Store a failed task's output as a separate file, because it is too large for the
-        message.
+        """Store a failed task's printed text as a separate file, because the text is too large for
+        the failure's message.
         """
         data = (
             printed.data.encode("utf-8", "surrogateescape")

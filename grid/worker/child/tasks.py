@@ -59,18 +59,22 @@ class TaskLoop:
     ) -> None:
         """Prepare this process for running tasks.
 
-        `cell` is the progress cell. `take` receives the daemon's messages that don't concern the
-        tasks' own grid calls.
+        `cell` is the progress cell. The session handles the daemon's replies to grid calls that
+        tasks make. It passes every other message from the daemon to `take`.
         """
         self.loader = Loader()
         self._cell = cell
         self._cleanup_reasons: list[str] = []
-        """The things that the current task has changed. If there are any, `_after` must run."""
+        """Labels for whatever the current task has changed, such as the process's settings. If the
+        list is not empty, `_after` must run when the task ends.
+        """
         self._must_exit = False
         """True if a task has changed this process in a way that can't be undone."""
         self._seeder = Seeder(setup.seed)
         self._modules = 0
-        """The size of `sys.modules` after the last bundle was loaded, which reveals new imports."""
+        """The size of `sys.modules` after the last bundle was loaded. If the size differs later,
+        more modules have been imported.
+        """
         self._open = OpenFiles()
         self._open.watch()
         self._files = folder.current
@@ -121,8 +125,8 @@ class TaskLoop:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
         if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
             self._modules = len(sys.modules)
-            # Discard what the new imports have printed. The script printed it when it imported
-            # them.
+            # Discard any text that the newly imported modules have printed. The script has imported
+            # the same modules, so the user has already seen that text.
             self.prints.take()
             process.PROCESS.adopt()
             self._restore_process()
@@ -166,12 +170,13 @@ class TaskLoop:
                 step, one_at_a_time = 1, True
             if count and reporter.take_prints(reporter.last - count + 1):
                 step, one_at_a_time = 1, True
-            # Return early, so that the last result is sent before the process is restored.
+            # After the last task, return without restoring the process's settings. `run` sends the
+            # last result first, so that the result is not delayed.
             if reporter.last + 1 == run.hi:
                 return
             if count and self._tidy.due:
                 self._restore_process()
-                # If one task has changed the process, the next one may do so too.
+                # The next task may change the process too, so check again after a single task.
                 step = 1
             if self._must_exit:
                 self._end()
@@ -190,9 +195,7 @@ class TaskLoop:
             self._run_some(islice(tasks, count), call)
 
     def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
-        """Run one group of tasks. This is the hot loop, and every line in it costs time per
-        task.
-        """
+        """Run one group of tasks. This is the hot loop, so every line adds to each task's cost."""
         cell, seeder, reporter, cleanup_reasons, tiny_types = (
             self._cell,
             self._seeder,
@@ -255,7 +258,9 @@ class TaskLoop:
         try:
             self._tidy.put_right()
         except Exception:
-            # Activating the seeder makes the hot loop call `_before`, which exits the process.
+            # The process can't be restored, so it must exit before the next task. The hot loop
+            # checks only `seeder.active`, so set that flag too. The loop then calls `_before`,
+            # which exits.
             self._must_exit = self._seeder.active = True
         self._cleanup_reasons.clear()
 

@@ -9,8 +9,8 @@ polls the processes' use of resources, and kills them all if they exceed a limit
   (see `sandbox/kernel.py`).
 - Some measurements are expensive. They run only occasionally, or when the machine's free memory or
   disk space has dropped enough that the job could be over its limit.
-- No measurement finds all hidden memory. If the machine runs out of memory, sandboxes are therefore
-  killed even if they seem to be within their limits. Their jobs may start new ones.
+- A job can hold memory that no measurement finds. If the machine runs out of memory, sandboxes are
+  therefore killed even if they seem to be within their limits. Their jobs may start new sandboxes.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ times the processor time of the last measurement, which keeps the cost low.
 RECOUNT_S: Final = 10.0
 """The longest interval between expensive measurements of a job's memory."""
 WALK_S: Final = 30.0
-"""The longest interval between measurements of a job's files. The disk's free space alone can't be
-trusted, because other programs may free as much as the job takes.
+"""The longest interval between measurements of a job's files. Watching the disk's free space is not
+enough, because other programs may free as much space as the job takes.
 """
 DENIALS_MAX: Final = 8
 """The number of consecutive measurements that may fail for lack of permission. They fail if a job
@@ -55,36 +55,40 @@ keeps removing a folder's permissions just after the daemon has restored them.
 RELIEF_S: Final = 2.0
 """The time that is allowed for a killed process to release its memory."""
 END_S_MAX: Final = 60.0
-"""The time limit for killed processes to leave their cgroup. Freeing a large one takes seconds."""
+"""The time limit for killed processes to leave their cgroup. A process with much memory takes
+seconds to exit.
+"""
 MEMORY_SHARE: Final = 0.9
 """A job's default memory limit, as a fraction of the machine's memory."""
 DISK_SHARE: Final = 0.9
 """A job's default disk limit, as a fraction of the space that is free when the job starts."""
 AVAILABLE_SHARE_LOW: Final = 0.06
-"""The fraction of available memory below which a job that may be hiding much memory is killed. It
-is above the pool's threshold, so that this happens before other jobs' workers are killed.
+"""If less than this fraction of the machine's memory is available, a job that may hold much
+unmeasured memory is killed. The worker pool kills single workers of any job when memory is short.
+This threshold is higher than the pool's, so that the suspect job is killed first.
 """
 AVAILABLE_SHARE_MIN: Final = 0.03
-"""The fraction of available memory below which every sandbox is killed after `RELIEF_S`. By then,
-the pool's killing of single workers has not helped.
+"""If less than this fraction of the machine's memory is available for `RELIEF_S`, every sandbox is
+killed. By then, killing single workers has evidently not helped.
 """
 OVERHEAD_BYTES: Final = 256 << 20
 """The memory that a job gets on top of the configured limit, for its fork server and its script."""
 PEER_BYTES: Final = 512 << 20
 """A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
 GROWTH_PER_BYTE_MAX: Final = 500
-"""The most that the daemon can grow for each byte that a job sends. Two bytes of a message can
-declare a block of arguments, whose record takes about a thousand bytes.
+"""The most bytes by which the daemon's memory can grow for each byte that a job sends. In the worst
+case, two bytes of a message declare a block of task arguments, and the daemon needs about a
+thousand bytes to track that block.
 """
 FREE_BYTES_MIN: Final = 1 << 30
-"""The free space below which a disk counts as nearly full. If a twentieth of the space that was
-free at the job's start is less, that smaller amount is used.
+"""The free space below which a disk counts as nearly full. The threshold is lowered to a twentieth
+of the space that was free at the job's start, if that is less.
 """
 WRITTEN_BYTES_MAX: Final = 64 << 20
 """The most bytes that a job may write while the disk is nearly full."""
 RUNNING_PER_CORE_MAX: Final = 16
-"""The number of busy threads per core above which a job gets the lowest priority. The daemon would
-otherwise be too starved to send its heartbeats.
+"""The number of busy threads per core above which a job gets the lowest priority. Otherwise the
+daemon would get too little processor time to send its heartbeats.
 """
 
 
@@ -144,11 +148,11 @@ class Watched(Protocol):
 
     @property
     def children(self) -> Sequence[Child]:
-        """The job's workers and its driver, which are the processes connected to the daemon."""
+        """The job's workers and the process that runs its script (the driver)."""
 
 
 class Watch:
-    """The monitor of one job's processes. `folder` contains all the files that they may fill."""
+    """The monitor of one job's processes. `folder` contains all files that they can write."""
 
     def __init__(self, limits: Limits, watched: Watched, folder: Path) -> None:
         self._limits = limits
@@ -164,8 +168,8 @@ class Watch:
             given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
         )
         self._threads_max = limits.threads_max
-        # The kernel's limits are a little higher, so that the watch can tell the user what
-        # happened.
+        # The kernel's limits are set a little higher than ours. The watch then usually notices an
+        # excess first, and can tell the user which limit was exceeded.
         higher = self._memory_max * 17 // 16, self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
         self._threads: usage.Threads = {}
@@ -187,9 +191,7 @@ class Watch:
                         await trio.sleep(POLL_S / 10)
 
     async def confine(self) -> None:
-        """Apply the kernel's limits to a newly started sandbox, before the job's code runs in
-        it.
-        """
+        """Apply the kernel's limits to a new sandbox, before the job's code runs in it."""
         roots = self._watched.pids
         await self._in_thread(lambda: self._restrict(roots, list(self._threads_below(roots))))
 
@@ -220,7 +222,7 @@ class Watch:
                         exceeded(
                             error
                             if isinstance(error, LimitError)
-                            else LimitError(f"the job can't be watched: {error}")
+                            else LimitError(f"the job can't be monitored: {error}")
                         )
 
             for loop in (
@@ -266,7 +268,9 @@ class Watch:
             await trio.sleep(pause_s)
 
     async def _watch_memory(self) -> None:
-        """Enforce the memory limit. This is a separate loop, because a job can make it slow."""
+        """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
+        and can't delay the other checks.
+        """
         relieved_s, pause_s, due_s, at_most, available = math.inf, POLL_S, -math.inf, 0, 0
         while True:
             await trio.sleep(min(pause_s, POLL_S_MAX))
@@ -337,9 +341,7 @@ class Watch:
                 self._make_room()
 
     def _make_room(self) -> None:
-        """Kill the sandbox, which frees any memory that it has hidden. The job may start
-        another.
-        """
+        """Kill the sandbox, which also frees its unmeasured memory. The job may start a new one."""
         for child in self._watched.children:
             child.kill(
                 "memory" if child.role == "driver" else f"{self._limits.name} ran out of memory"
@@ -379,8 +381,8 @@ class Watch:
 
     def _restrict(self, roots: Sequence[int], pids: list[int]) -> None:
         for pid in pids:
-            # A root process is outside the sandbox, where the limit on processes would count all of
-            # the user's processes.
+            # The processes in `roots` are outside the sandbox's user namespace. For them, the limit
+            # on processes would count all of the user's processes, so they get no limits.
             if pid not in roots:
                 # The limit on file size also applies to memfds, so it must allow for the memory
                 # limit.
@@ -428,8 +430,9 @@ class Watch:
                 due_s = trio.current_time() + max(POLL_S_MAX, pause_s)
 
     def _count_files(self) -> int:
-        # Stored data in `lent/` never counts. Input files count only against an explicit limit,
-        # because the default limit is based on the space that was free after they were written.
+        # `lent/` holds data that the daemon provides to the job, so it never counts. Input files
+        # count only against an explicit limit, because the default limit is based on the space that
+        # was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
             used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
@@ -439,8 +442,8 @@ class Watch:
             self._denials += isinstance(error, PermissionError)
             if self._denials >= DENIALS_MAX:
                 raise LimitError(
-                    f"the job kept its files on {self._limits.name} "
-                    "from being counted by locking folders"
+                    f"the job's files on {self._limits.name} can't be counted, "
+                    "because the job keeps locking folders"
                 ) from None
             # Pretend to be over the limit, which makes the caller measure again at its next turn.
             return self._disk_max + 1
@@ -448,7 +451,7 @@ class Watch:
         if used > self._disk_max:
             raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
         if not exact and self._free[0] < self._free_min:
-            raise self._full_error("held removed files of unknown size")
+            raise self._full_error("kept deleted files of unknown size open")
         return used
 
     async def _watch_peer(self) -> None:

@@ -47,9 +47,7 @@ class Probe(NamedTuple):
 
 
 def probe() -> Probe:
-    """Test whether a sandbox works here. The first call blocks, and later calls reuse its
-    result.
-    """
+    """Test whether a sandbox works here. The first call blocks, and its result is cached."""
     if os.environ.get("GRID_SANDBOX") == "off":
         return Probe("", "GRID_SANDBOX is off", "start the peer without that variable")
     if features.FORCED:
@@ -117,4 +115,4 @@ def _hint() -> str:
                     f"allow user namespaces: sudo sysctl {name}={allows} "
                     "(other ways: docs/use/sandbox.md)"
                 )
-    return "it needs user namespaces; for containers see docs/use/sandbox.md"
+    return "bubblewrap needs user namespaces; for containers see docs/use/sandbox.md"

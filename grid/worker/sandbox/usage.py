@@ -1,7 +1,7 @@
 """Measures the memory, disk space and threads that a job's process tree uses.
 
-The daemon's `Watch` calls these functions periodically to enforce a sandboxed job's limits. They
-all block, so it calls the slow ones in threads.
+The daemon's `Watch` calls these functions periodically to enforce a sandboxed job's limits. The
+functions block, so the slow ones are called in threads.
 
 - The job is untrusted, so all figures come from /proc and the file system, never from the job.
 - A process or file that disappears during a measurement counts as zero.
@@ -31,8 +31,8 @@ from grid.worker.sandbox.handles import Handles
 Threads: TypeAlias = dict[int, list[int]]
 """A map from each process id to its thread ids, with parents before their children."""
 FILE_BYTES_MIN: Final = 16 << 10
-"""The least size that is charged for a file. ext4 has one inode for this many bytes, so many tiny
-files could otherwise exhaust the disk's inodes.
+"""The least size that is charged for a file. ext4 has one inode for every 16 KiB of space. Without
+this minimum, many tiny files could exhaust the inodes while staying within the job's limit.
 """
 HANDLES_S_MAX: Final = 0.5
 """The most processor time that one measurement of memory spends on handles. It is enough for about
@@ -82,8 +82,8 @@ def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Ha
 
 
 def ownerless_bytes() -> tuple[int, int]:
-    """Return upper bounds on the machine's (shared, kernel) memory, which no single process
-    owns.
+    """Return upper bounds on the machine's shared memory and on its kernel memory. Neither belongs
+    to a single process.
     """
     size = {
         key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
@@ -99,8 +99,9 @@ def ownerless_bytes() -> tuple[int, int]:
 class Memory:
     """Repeated measurements of one sandbox's memory.
 
-    A job's handles may be too many or impossible to inspect. The job is then charged with all the
-    growth of the machine's shared and kernel memory since the last complete measurement.
+    A job may have too many handles to inspect, or handles that can't be inspected. In that case,
+    the job is charged with all the growth of the machine's shared and kernel memory since the last
+    complete measurement.
     """
 
     def __init__(self) -> None:
@@ -171,9 +172,9 @@ def _unix_sockets(network: str) -> int:
 
 
 def _socket_bytes_max() -> int:
-    """Return the most unread data that a Unix socket can have sent.
+    """Return the most data that one Unix socket can have sent without the receiver reading it.
 
-    That is twice its buffer, because an almost full buffer still accepts one more message.
+    That is twice the socket's buffer, because an almost full buffer still accepts one more message.
     """
     with socket.socket(socket.AF_UNIX) as probe:
         return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
@@ -184,7 +185,8 @@ def _unowned_tcp_bytes(network: str) -> int:
     if not re.search(
         rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")
     ):
-        # Reading the tables of connections takes milliseconds even when they are empty.
+        # No TCP socket is in use, so skip the tables of connections. Reading them takes
+        # milliseconds even when they are empty.
         return 0
     rows = (
         line.split() for name in ("tcp", "tcp6") for line in read(f"{network}/{name}").splitlines()

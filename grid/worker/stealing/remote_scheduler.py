@@ -1,14 +1,15 @@
-"""Stands in for a job's scheduler on a machine that helps with the job but does not lead it.
+"""Stands in for a job's scheduler on a helper, which is a machine that only runs the job's tasks.
 
 The real scheduler runs on the job's leader, the peer that runs the script. On a helper, the
-`TaskRunner` reports to a `RemoteScheduler` instead. It queues the tasks that arrive in grants
-(signed lists of tasks, see `grants.py`), and sends results and printed output to the leader.
+`TaskRunner` reports to a `RemoteScheduler` instead. This object queues the tasks that arrive in
+grants (signed lists of tasks, see `grants.py`), and sends results and printed output to the leader.
+A task is identified by its stage (one `map`, or the calls of one function) and its index.
 
 - Results are kept until the leader acknowledges them. They are sent again after a reconnection, or
   if no acknowledgement arrives for `RESEND_S`.
-- Regular heartbeats claim every task for which this peer is responsible, and the leader reassigns
-  tasks that no peer claims. A claim covers tasks that are queued, running, finished but not
-  acknowledged, or being granted to another helper.
+- Each heartbeat lists ("claims") every task for which this peer is responsible, and the leader
+  reassigns tasks that no peer claims. This peer claims tasks that are queued, running, finished but
+  not acknowledged, or being granted to another helper.
 - A task may make grid calls of its own (nested calls), whose messages are relayed to the leader.
   Those messages may be lost when the leader's connection ends, so the task's worker is then killed.
 - When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
@@ -132,7 +133,11 @@ class RemoteScheduler:
     # ---- changes of leader and connection ----
 
     def follow(self, leader: PeerId, branch: bytes, epoch: int) -> None:
-        """Switch to a new leader, or to a new term of the same leader, and keep running tasks."""
+        """Switch to a new leader, or to a new epoch (term) of the same leader. Tasks keep running.
+
+        `branch` names the leader's history of the job. A job can have several after a network
+        split.
+        """
         if (leader, branch, epoch) == (self.leader, self.branch, self.epoch):
             return
         self.disconnected()
@@ -197,7 +202,7 @@ class RemoteScheduler:
         in that case.
         """
         if self._verified and granter != self.leader:
-            raise RefusedError("only its leader grants tasks of a job with --verify")
+            raise RefusedError("with --verify, only the job's leader may grant tasks")
         grant, works = await self.intake.accept(granter, give)
         self.granter.forget(works)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
@@ -216,7 +221,8 @@ class RemoteScheduler:
         if granter != self.leader:
             for proof in self.intake.proofs(latest=True):
                 self._post(proof)
-            # Claim the tasks before the acknowledgement makes the other peer stop claiming them.
+            # The other helper stops claiming these tasks when it gets the acknowledgement. Claim
+            # them first, so that the leader never finds them unclaimed.
             self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
         return sum(work.size for work in works)
@@ -246,7 +252,9 @@ class RemoteScheduler:
         self.completions.failure(report)
 
     def _segment(self, stage: int, index: int) -> bytes:
-        """Return the identifier of the segment that holds a task's pickled arguments, or b""."""
+        """Return the id of the segment (block of pickled arguments) that has a task's arguments, or
+        b"" if this peer doesn't have it.
+        """
         known = self.runner.store.stages[stage]
         segment = known.segments.at(index)
         return (
@@ -256,7 +264,9 @@ class RemoteScheduler:
         )
 
     def printed(self, message: wire.Print, data: bytes) -> None:
-        """Queue a task's output for the leader. Output above the rate limit is only counted."""
+        """Queue a task's output for the leader. Output above the rate limit is dropped, and only
+        its size is reported.
+        """
         if self._print_bytes + len(data) > limits.PRINT_BYTES_PER_S * limits.HEARTBEAT_S:
             self._print_dropped += len(data)
             return
@@ -305,7 +315,7 @@ class RemoteScheduler:
                 self._release_segments(self.granter.taken(peer, message.number))
             return
         if peer != self.leader:
-            raise RefusedError("only the job's leader may say that")
+            raise RefusedError("only the job's leader may send this message")
         self.heard_s = trio.current_time()
         match message:
             case Accepted(number=number, session=session):
@@ -341,12 +351,10 @@ class RemoteScheduler:
                 self._relays.forget(peer, token)
                 self._end_child(peer, token, why)
             case _:
-                raise RefusedError(f"a helper takes no {type(message).__name__}")
+                raise RefusedError(f"a helper does not accept {type(message).__name__} messages")
 
     def _checkpointed(self, message: Release) -> None:
-        """Free the stages before the job's new checkpoint, and the blobs that it no longer
-        needs.
-        """
+        """Free the stages and blobs that are obsolete because the script has saved a checkpoint."""
         store, granted = self.runner.store, {work.stage for work in self.granter.held()}
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.
@@ -418,9 +426,7 @@ class RemoteScheduler:
         self._send_prints()
 
     def _claim(self) -> None:
-        """Send a heartbeat that claims this peer's tasks, and release unused segments of
-        arguments.
-        """
+        """Send a heartbeat that claims this peer's tasks, and free arguments that no task needs."""
         self._claimed_s = trio.current_time()
         table = self.held()
         self.intake.chains.keep(table)
@@ -434,7 +440,9 @@ class RemoteScheduler:
         self._post(Claims(self.job, self.epoch, held, slots.total, slots.busy, tuple(have)))
 
     def _send_prints(self) -> None:
-        """Send the tasks' printed output. It must precede their results, which may end the job."""
+        """Send the tasks' printed output. Call this before sending their results, because the last
+        result may end the job, and later output would be lost.
+        """
         if self._prints or self._print_dropped:
             self._post(Printed(self.job, tuple(self._prints), self._print_dropped))
         self._prints, self._print_dropped = [], 0
@@ -474,7 +482,7 @@ class RemoteScheduler:
         return table
 
     def _release_segments(self, ranges: list[TaskRange]) -> None:
-        """Release the arguments of these ranges, except segments that an unfinished task needs."""
+        """Free the arguments of these tasks, except segments that an unfinished task also uses."""
         held = self._unfinished()
         for work in ranges:
             self._release(held, [work.stage], work.lo, work.hi)

@@ -162,7 +162,7 @@ def test_nothing_comes_home_into_programs_or_a_peers_home(home: Path, name: str)
     for mark in ("env/pyvenv.cfg", "conda/conda-meta", "peer/control.sock"):
         (home / mark).parent.mkdir()
         (home / mark).touch()
-    with pytest.raises(Failure, match="would run or obey"):
+    with pytest.raises(Failure, match="would run or read"):
         download.fetch_in_place(
             *offered({name: (0o755, "evil"), "project/bin/tool": (0o755, "")}), home / "job.py", []
         )
@@ -190,7 +190,7 @@ def test_folder_is_checked_again_after_a_link_has_taken_its_name(home: Path) -> 
     (home / "other/way").mkdir(parents=True)
     (home / "other/way/hooks").symlink_to("../../project/.git")
     first = {"later/way/hooks/harmless": (0o644, ""), "later": (stat.S_IFLNK, "other")}
-    with pytest.raises(Failure, match="would run or obey"):
+    with pytest.raises(Failure, match="would run or read"):
         download.fetch_in_place(
             *offered(first | {"later/way/hooks/config": (0o644, "evil")}), home / "job.py", []
         )

@@ -312,7 +312,7 @@ def test_manifest_tells_modes_and_times(tmp_path: Path) -> None:
         (0o444, 0.0),
     ]
     path.write_text(json.dumps([["a", 1, HEX, 0, [0o755, float("nan")]]]))
-    with pytest.raises(ValueError, match="absurd time"):
+    with pytest.raises(ValueError, match="invalid modification time"):
         Manifest.read(path)
 
 

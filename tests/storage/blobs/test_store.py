@@ -173,7 +173,7 @@ def test_blob_names() -> None:
     blob = blob_id(b"x")
     assert blob_id_from_hex(blob.hex()) == blob
     for text in ["", blob.hex()[:-1], blob.hex().upper(), "../" + blob.hex()[3:], "é" * 64]:
-        with pytest.raises(ValueError, match="no blob name"):
+        with pytest.raises(ValueError, match="not a valid blob name"):
             blob_id_from_hex(text)
 
 
