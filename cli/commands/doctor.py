@@ -107,7 +107,7 @@ def _uv() -> Check:
     if path:
         return Check("uv", True, path)
     return Check(
-        "uv", False, "not found: jobs with dependencies can't be built here", "pip install uv"
+        "uv", False, "not found, so jobs' dependencies can't be installed here", "pip install uv"
     )
 
 
@@ -121,7 +121,7 @@ def _disk(home: Home) -> Check:
         "disk",
         ok,
         f"{format_size(free)} free at {folder}",
-        "" if ok else "make room, or move it: GRID_HOME",
+        "" if ok else "free some disk space, or set GRID_HOME to another folder",
     )
 
 
@@ -131,8 +131,8 @@ def _clock() -> Check:
         return Check(
             "clock",
             False,
-            f"says {time.strftime('%F', time.gmtime(now_s))}",
-            "set it: certificates expire by it",
+            f"the date is set to {time.strftime('%F', time.gmtime(now_s))}",
+            "set the clock, because it decides whether certificates have expired",
         )
     return Check("clock", True, time.strftime("%F %T UTC", time.gmtime(now_s)))
 
@@ -190,6 +190,6 @@ def _ports(home: Home) -> Check:
                 "ports",
                 False,
                 f"{what} {listen}: {error.strerror}",
-                "choose another: grid join --listen HOST:PORT",
+                "choose another port: grid join --listen HOST:PORT",
             )
     return Check("ports", True, f"TCP and UDP {listen} are free")

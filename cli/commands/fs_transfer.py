@@ -28,7 +28,7 @@ from grid.peer.home import Home
 
 READ_BYTES = 4 << 20
 GETS_AT_ONCE = 4
-"""The number of parallel downloads. Several at once hide the latency of small files."""
+"""The number of parallel downloads. Running several at once hides the latency of small files."""
 
 
 class _Progress:
@@ -78,14 +78,17 @@ def put(
     """
     *sources, url = paths
     if not sources or not fs.is_url(url):
-        raise UsageError("say what to store, and where", "for example: grid put sales grid://data/")
-    # Uploads pass through the daemon's data folder. Opening it raises an error if it belongs to a
-    # newer release, which must happen before anything is written.
+        raise UsageError(
+            "give the files to store and a grid:// destination",
+            "for example: grid put sales grid://data/",
+        )
+    # Uploads pass through the daemon's data folder, so we must not write to a folder that a newer
+    # release owns. `Home.open` raises an error in that case.
     Home.open()
     target = fs.normal(url)
     if sources == ["-"]:
         if url.endswith("/"):
-            raise UsageError("stdin has no name", f"give it one: grid put - {url}NAME")
+            raise UsageError("stdin has no name", f"give the file a name: grid put - {url}NAME")
         with fs.Upload(target, not no_clobber) as file:
             shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)
             progress = _Progress(1, file.tell())
@@ -103,12 +106,13 @@ def put(
             for local, path in _walk(source, top, ()):
                 if files.setdefault(path, local) != local:
                     raise UsageError(
-                        f"{files[path]} and {local} would both be grid://{path}",
+                        f"{files[path]} and {local} would both be stored at grid://{path}",
                         "put them into different folders",
                     )
         if not files:
             raise UsageError(
-                f"there is no file in {sources[0]}", "folders in grid:// need not be made"
+                f"there is no file in {sources[0]}",
+                "store a file instead: in grid://, a folder exists only while it contains files",
             )
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
         copies = fs.put(
@@ -118,7 +122,7 @@ def put(
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
         console.say(
-            "Only one machine has a copy. Others get theirs when they join or come back: "
+            "Only one machine has a copy. Other machines get a copy when they join or come back: "
             "see grid fsck",
             "yellow",
         )
@@ -137,7 +141,9 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
     """
     if os.path.isdir(local):
         if (real := os.path.realpath(local)) in above:
-            raise OSError(errno.ELOOP, "this link leads to a folder that holds it", local)
+            raise OSError(
+                errno.ELOOP, "this link leads to a folder that contains the link itself", local
+            )
         for name in sorted(os.listdir(local)):
             yield from _walk(os.path.join(local, name), f"{path}/{name}", (*above, real))
     elif os.path.isfile(local):
@@ -175,16 +181,16 @@ def get(
                 )
                 if files.setdefault(local, info) != info:
                     raise UsageError(
-                        f"{files[local].url} and {info.url} would both be {local}",
-                        "fetch the folder above them",
+                        f"{files[local].url} and {info.url} would both be saved as {local}",
+                        "download a folder that contains both files",
                     )
     for folder in {local.parent for local in files if local != Path(dest)}:
         # Any member of the grid can choose file names, so a name must not lead through a local
         # symbolic link to a place outside the destination.
         if not Path(real := os.path.realpath(folder)).is_relative_to(os.path.realpath(dest)):
             raise UsageError(
-                f"a link leads from {folder} out of {dest}",
-                f"to write to {real}, give that as the destination",
+                f"a link leads from {folder} to a place outside {dest}",
+                f"to write to {real}, give that path as the destination",
             )
     progress = _Progress(len(files), sum(info.size for info in files.values()))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)

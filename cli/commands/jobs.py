@@ -78,15 +78,16 @@ def _show(job: Mapping[str, Any]) -> None:
         return str(names.get(str(peer)) or short(str(peer)))
 
     leader = job.get("leader")
-    # If most machines with a copy of a job are cut off, the job may continue in two places. Each of
-    # these histories is called a branch, and "conflicts" lists the other branches.
+    # Several machines keep a copy of each job. If most of them are cut off, the job may continue in
+    # two places. Each continuation is called a branch, and "conflicts" lists the other branches. An
+    # epoch is a numbered term of a job's leadership.
     split = bool(job.get("conflicts"))
     uncopied = int(job.get("uncopied_bytes") or 0)
     epoch = f" (epoch {job.get('epoch', 0)})" if split else ""
     took = ""
     if job.get("ended_s") and job.get("submitted_s"):
         took = format_duration(job["ended_s"] - job["submitted_s"])
-    recovered = "yes: it continued although most of the machines that kept it were gone"
+    recovered = "yes: the job continued although most machines with a copy of it were gone"
     fields = {
         "job": str(job.get("name", "")),
         "id": str(job.get("id", "")),
@@ -96,11 +97,15 @@ def _show(job: Mapping[str, Any]) -> None:
         "submitted": format_age(job.get("submitted_s")),
         "took": took,
         "error": str(job.get("error") or ""),
-        "runs on": f"{name(leader)}{epoch}" if leader else "no machine now. Why: grid explain",
+        "runs on": f"{name(leader)}{epoch}"
+        if leader
+        else "no machine now. To see why, type: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
         "needs": ", ".join(job.get("needs", ())),
         "verify": checks_of(job),
-        "not copied": f"{format_size(uncopied)}, on one machine only so far" if uncopied else "",
+        "not copied": f"{format_size(uncopied)}, which so far only one machine has"
+        if uncopied
+        else "",
         "files": str(job.get("files") or ""),
         "kept until": _kept_until(job),
         # Most branch ids share their first 16 characters, so the part after them is shown.
@@ -124,7 +129,9 @@ def _show(job: Mapping[str, Any]) -> None:
             ]
             for s in stages
         ]
-        # The column is titled only after failures, when the user needs it for `grid logs --task`.
+        # A stage is the set of tasks of one `map` or one submitted function. The column of stage
+        # numbers has a title only after failures, when the user needs the number for `grid logs
+        # --task`.
         title = "stage" if any(s.get("failed") for s in stages) else ""
         lines += [[], *table([title, "function", "done", "failed"], rows)]
     if rows := [
@@ -141,17 +148,18 @@ def _kept_until(job: Mapping[str, Any]) -> str:
     if "kept_until_s" not in job:
         return ""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))
-    return f"{when}, if there is room"
+    return f"{when}, unless disk space runs short"
 
 
 def _outcomes(job: Mapping[str, Any], name: Any) -> str:
-    """Describe how the job's other branches ended, or return "" if it has only one."""
+    """Describe how the job's other branches ended, or return "" if it has only one branch."""
     others = [
         f"{each.get('state')} on {name(each.get('leader', ''))}"
         for each in job.get("conflicts", ())
     ]
     return (
-        f"{len(others) + 1}, since it continued in two places. The other: {listed(others)}"
+        f"{len(others) + 1}, since the job continued in two places. "
+        f"The other outcome: {listed(others)}"
         if others
         else ""
     )

@@ -74,7 +74,7 @@ class Tables:
         for name, each in self.places.items():
             if len(each) > 1 and any(place.kind != "files" for place in each):
                 raise UsageError(
-                    f"--table {name} is given twice, which only files can be",
+                    f"--table {name} is given twice, but only files can be combined in one table",
                     "use two names and UNION ALL",
                 )
 
@@ -131,8 +131,8 @@ class Tables:
                 ) as source,
                 contextlib.closing(sqlite3.connect(copy)) as target,
             ):
-                # If the database is locked, this query fails, whereas the backup would wait
-                # forever.
+                # The backup would wait forever for a locked database, so we first run a query,
+                # which fails in that case.
                 source.execute("SELECT count(*) FROM sqlite_master").fetchall()
                 source.backup(target)
         except sqlite3.Error as error:

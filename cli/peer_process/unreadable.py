@@ -25,7 +25,7 @@ def obstacle(home: Home) -> ConfigError | None:
         return ConfigError(
             "home-unusable",
             f"{error.filename} can't be read: {error.strerror}",
-            "correct its permissions",
+            "correct the file's permissions",
         )
     return None
 
@@ -49,5 +49,5 @@ def findings(home: Home) -> Iterator[Unreadable]:
                 yield Unreadable(
                     str(path),
                     f"it can't be read ({error})",
-                    f"repair it, or: grid view {path.stem} QUERY",
+                    f"repair the file, or define the view again: grid view {path.stem} QUERY",
                 )

@@ -28,9 +28,9 @@ from grid.protocol.signed import Signed
 from grid.replication.replica import boot_time_s
 
 WorksFor: TypeAlias = Callable[[PeerId, bytes, Sequence[Signed]], bool]
-"""A function that returns whether a peer is working for a running job. It takes the peer, the job's
-id, and the signed grants by which the peer received the job's tasks. It raises NoAnswer if it
-cannot decide.
+"""A function that returns whether a peer is working for a running job. Its arguments are the peer,
+the job's id, and the grants (signed assignments of tasks) that the peer has received. The function
+raises NoAnswer if it cannot decide.
 """
 
 
@@ -38,13 +38,11 @@ class Who(enum.Enum):
     """The groups of peers to which a request can be restricted."""
 
     MEMBER = "any member"
-    SUBMITTER = "a member that may submit"
-    JOB = "a submitter, or a peer that was given work of a running job"
+    SUBMITTER = "a submitter, which is a member that may submit jobs"
+    JOB = "a submitter, or a peer that was given tasks of a running job"
     LEADER = "the catalogue's leader"
-    REPLICA = (
-        "a submitter, the catalogue's leader, or another member of the group of the replica here"
-    )
-    NOBODY = "only the leader, in its own log"
+    REPLICA = "a submitter, the catalogue's leader, or a peer in the same Raft group as this peer"
+    NOBODY = "no peer may request this operation; only the leader itself adds it to the log"
 
 
 RULES: Final[dict[type, Who]] = {
@@ -64,10 +62,11 @@ RULES: Final[dict[type, Who]] = {
     **dict.fromkeys((asked.Found, asked.Hold, asked.Check), Who.MEMBER),
     asked.Enlist: Who.REPLICA,
     asked.Release: Who.LEADER,
-    # A Commit is judged by its operation.
+    # A Commit request carries one of the following operations, and that operation's rule applies.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
-    # A merge from a worker cannot destroy files (see `events.Source`).
+    # Any member may request a merge, because a worker's merge cannot destroy files: the files that
+    # it removes or replaces are kept in `lost+found`.
     events.Merge: Who.MEMBER,
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,
@@ -113,10 +112,12 @@ class FileAccess:
         return who is Who.MEMBER
 
     def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
-        """Return how far to trust a catalogue that `peer` wants to merge into ours.
+        """Return how far to trust a catalogue that `peer` wants to merge into this peer's
+        catalogue.
 
-        A peer has a separate catalogue only after it was cut off from the leader for ALONE_S.
-        Raises NoAnswer for a worker that has followed this leader more recently than that.
+        A peer starts a separate catalogue only after it has been cut off from the leader for
+        ALONE_S. A worker that has followed this leader more recently can't have a genuine one, so
+        this method raises NoAnswer for such a worker.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER
@@ -125,7 +126,9 @@ class FileAccess:
             node.peer == peer and each.match and each.contact_s > since_s
             for node, each in replica.raft.progress.items()
         ):
-            raise NoAnswer("the asker follows this history")
+            raise NoAnswer(
+                "the merge is refused, because its sender was recently following this leader"
+            )
         return Source.WORKER
 
 

@@ -1,16 +1,18 @@
 """Decides which peers' claims to lead the catalogue are credible.
 
-The catalogue is the replicated list of the files in grid://. Peers find its leader by a survey, in
-which each peer reports its standing: which history (Raft group) of the catalogue it holds, and
-which leader it follows. Any peer could falsely report that it leads, and so attract other peers'
-requests and merges. `group.py` and `client.py` therefore filter each survey through this module.
+The catalogue is the replicated list of the files in grid://. After a network partition it can exist
+in several versions, called histories, each with its own Raft group. Peers find the leader by a
+survey, in which each peer reports its standing: which history it holds, and which leader it
+follows. Any peer could falsely report that it leads, and so attract other peers' requests and
+merges. `group.py` and `client.py` therefore filter each survey through this module.
 
-A peer with the submit role may change any file anyway, so its support is enough. A peer with only
-the worker role needs the support of other peers. It cannot fake that support, because it cannot
-invite new members to the grid.
+A peer with the submit role may change any file anyway, so a leader is credible if one such peer
+follows it. A leader with only the worker role needs other peers to follow it. It cannot fake those
+followers, because a worker cannot invite new members to the grid.
 
-The verdict depends only on the answers. Peers with the same answers therefore agree, and two
-histories never each wait for the other to give way. This module does no I/O.
+The verdict depends only on the survey's answers, so peers with the same answers agree. This
+prevents a deadlock in which two histories each wait for the other to give way. This module does no
+I/O.
 """
 
 from __future__ import annotations

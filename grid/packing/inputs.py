@@ -78,8 +78,8 @@ def find(
 def placed(found: dict[str, str]) -> dict[str, int]:
     """Return the size, by path, of each input file that has a location relative to the script.
 
-    That excludes files of the standard library, and files outside the script's folder that were
-    given by an absolute path.
+    Two kinds of file have no such location: files of the standard library, and files outside the
+    script's folder that were given by an absolute path.
     """
     return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
 
@@ -91,8 +91,9 @@ def _has_place(name: str) -> bool:
 def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
     """Write the packs and the manifest for the files in `found` to the folder `staging`.
 
-    To avoid uploading a file twice, files that are in the job's archive (`archived`) are skipped if
-    they have a location relative to the script. Raises PackError.
+    `archived` lists the files that are already in the archive of the job's code. To avoid uploading
+    such a file twice, it is skipped if it has a location relative to the script (see `placed`).
+    Raises PackError.
     """
     found = {
         name: path
@@ -148,7 +149,8 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
     elif os.path.isfile(target):
         if os.path.basename(target).startswith("."):
             raise PackError(
-                f"{spec} is a dotfile, and those never travel", "copy it to another name"
+                f"{spec} is a dotfile, and dotfiles are never sent with a job",
+                "copy it to a name that doesn't start with a dot",
             )
         yield target
     elif os.path.lexists(target) and not patterns.has_magic(spec):
@@ -170,7 +172,7 @@ def _noter(notes: list[str], root: str) -> patterns.Skipped:
         if len(notes) < NOTES_MAX:
             notes.append(f"left out {os.path.join(root, relative)}: {why}")
         elif len(notes) == NOTES_MAX:
-            notes.append("left out more files, for such reasons")
+            notes.append("left out more files, which are not listed here")
 
     return note
 

@@ -52,12 +52,13 @@ def check_python(path: Path, requires: str) -> None:
         fits = SpecifierSet(requires).contains(platform.python_version(), prereleases=True)
     except InvalidSpecifier:
         raise PackError(
-            f"in the header of {path}, requires-python {requires!r} is no version specifier"
+            f"in the header of {path}, requires-python {requires!r} "
+            "is not a valid version specifier"
         ) from None
     if not fits:
         raise PackError(
-            f"{path} requires Python {requires}, this grid runs {platform.python_version()}",
-            "submit it from a machine whose peer runs a Python that fits",
+            f"{path} requires Python {requires}, but this grid runs {platform.python_version()}",
+            "submit the script from a machine that runs peergrid on a suitable Python version",
         )
 
 
@@ -73,11 +74,11 @@ def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
         except InvalidRequirement:
             hint = "write a package's name, as in --with 'numpy>=2'"
             if "/" in text or text.startswith("."):
-                hint = "a package on this disk can't travel: put its modules beside the script"
-            raise PackError(f"{text!r} is no requirement", hint) from None
+                hint = "a local package can't be sent with a job: put its modules beside the script"
+            raise PackError(f"{text!r} is not a valid requirement", hint) from None
         if requirement.url is not None and requirement.url.startswith("file:"):
             raise PackError(
-                f"{text!r} is on this disk, other machines can't install it",
+                f"{text!r} is on this disk, so other machines can't install it",
                 "put its modules beside the script",
             )
         if canonicalize_name(requirement.name) != OWN_NAME:
@@ -110,7 +111,8 @@ def resolve(
     if known is not None:
         return known
     lock = _compile(uv, text, python, *(["--no-deps"] if complete else []))
-    # If the cache can't be written, the next submit is merely slower.
+    # Errors are ignored, because a cache that can't be written only makes the next `grid submit`
+    # slower.
     with contextlib.suppress(OSError):
         folder.mkdir(parents=True, exist_ok=True)
         temporary = path.with_suffix(f".{os.getpid()}.tmp")
@@ -156,7 +158,8 @@ def _find_uv() -> str:
 
 
 def _compile(uv: str, text: str, python: str, *options: str) -> str:
-    # This import loads trio, which a submit that finds its lock in the cache should not wait for.
+    # The import is here because it loads trio, which is slow. `grid submit` then avoids that delay
+    # whenever the lock file is cached.
     from grid.worker.processes.tools import uv_variables
 
     command = [uv, "pip", "compile", "--universal", "--generate-hashes", "--python-version", python]

@@ -11,8 +11,9 @@ and answers the user's commands. Start reading at `peer.py`, which does the buil
 - `takeover/` finds another machine that can continue a job.
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `policy/` decides whom this peer trusts and what each member may do here.
-- `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an earlier
-  release wrote. `aside_blobs.py` protects the files that unreadable data in that folder refers to.
+- `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older
+  release wrote. If a job's data in that folder is unreadable, `aside_blobs.py` keeps the stored
+  files that the data refers to from being deleted.
 - `machine.py` gathers the peer's uses of the real machine, so that simulations can replace them.
 - `embedded.py` is a separate program. It serves `python job.py` without a daemon or a network.
 """

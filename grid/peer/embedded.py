@@ -52,9 +52,11 @@ from grid.worker.slots import Slots
 from grid.worker.workspace import Workspace, fetch_segment
 
 STORE_SHARE = 0.9
-"""The fraction of the disk's free space that stored data may take. It is freed at the end."""
+"""The fraction of the disk's free space that stored data may take until the script ends."""
 PRESTARTED = 2
-"""The number of workers that are started early, while the script still pickles its first task."""
+"""The number of workers that are started early, while the script is still pickling its first
+task.
+"""
 EXIT_HEADER = 2
 """The exit status if the script's header is invalid. The reason is printed to stderr."""
 
@@ -166,7 +168,8 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # If the script was interrupted in the meantime, `serve_driver` will return at once.
+    # If the script was interrupted in the meantime, the error can be ignored, because
+    # `serve_driver` will then return at once.
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(
@@ -183,10 +186,11 @@ async def _serve(
 
 
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
-    """Write a task's printed output to stderr, with the task's stage and index before each line.
+    """Write a task's printed output to stderr, with `[stage:index]` before each line.
 
-    If the script runs on a terminal, a task's stdout is skipped here, because the driver shows it
-    when the task's result arrives.
+    `stage` numbers the `map` or the submitted function that the task belongs to. If the script runs
+    on a terminal, a task's stdout is skipped here, because the driver shows it when the task's
+    result arrives.
     """
     if fd == 1 and terminal:
         return

@@ -15,7 +15,7 @@ from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
 from grid.protocol.transcript import Span
 
 VERSION_HINT: Final = (
-    "is it another version than this command? restart it: grid leave, grid join -d"
+    "the peer's version may differ from this command's. Restart the peer: grid leave, grid join -d"
 )
 """The hint for a request that the peer doesn't understand. The usual cause is that the package was
 upgraded while the peer was running.
@@ -43,7 +43,7 @@ class Params(dict[str, Any]):
     """The parameters of one request. Indexing with a missing name raises ControlError."""
 
     def __missing__(self, name: str) -> NoReturn:
-        raise bad_request(f"it lacks {name!r}")
+        raise bad_request(f"the parameter {name!r} is missing")
 
     def check(self) -> None:
         """Raise ControlError for a parameter of the wrong type."""

@@ -14,8 +14,8 @@ whether they hear a leader. This is called a survey. The member then decides fro
 3. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
    added to it. Logs are compared as in a Raft election: by last term, then by last index.
 
-The invariant: survivors that get the same answers choose the same opener, and the opener's log
-holds every committed entry that any of them has.
+The invariant: survivors that get the same answers choose the same member to open the branch
+(the opener), and the opener's log holds every committed entry that any survivor has.
 
 For example, a group has the voters A to E, and A, B and C are switched off. D's log ends at entry
 40 and E's at entry 42 of the same term. Both count two of five voters, and both choose E. E opens a
@@ -41,8 +41,11 @@ elections, so a group that still has a majority will normally have a leader by t
 """
 ANNOUNCEMENT_SLACK: Final = 3
 """The number of announcements from the old leader that may still be in transit when a branch is
-opened. A leader regularly sends numbered announcements to the whole grid. The old group counts as
-alive only if a later announcement than these arrives, which a working leader soon sends.
+opened.
+
+A leader regularly sends numbered announcements to the whole grid. The next few to arrive may have
+been sent before the leader died, so they prove nothing. The old group counts as alive only when an
+announcement with an even higher number arrives.
 """
 
 
@@ -101,8 +104,8 @@ def judge(
     knows that the job has ended, or if the job's submitter forbade branches with the `strict`
     option.
     """
-    # The incarnation identifies one stored log. A peer that answers with another incarnation has
-    # lost the log with which it was a member.
+    # An incarnation is a random number that identifies one stored copy of the log. A peer that
+    # answers with a different incarnation has lost its copy, so it doesn't count as a survivor.
     log_ends = {
         node: (answer.last_term, answer.last_index)
         for node, answer in answers.items()

@@ -76,9 +76,7 @@ ASK_S: Final = 2.0
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""The time for which a peer that did not answer within ASK_S is asked only after all other
-peers.
-"""
+"""If a peer does not answer within ASK_S, it is asked last in all searches for this long."""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -175,7 +173,7 @@ class CopyHolder:
         known = blob in self._kept.get(job, {})
         if not known and not self.store.pinned(name) and self.kept_bytes + size > self.bytes_max:
             log.debug(
-                "blob %s of job %s is not kept: the share for that is used up",
+                "blob %s of job %s is not kept: the disk space allowed for copies is used up",
                 blob.hex()[:12],
                 job.hex()[:8],
             )
@@ -199,8 +197,8 @@ class CopyHolder:
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
-        # The copy was released while it was being flushed. The flush pinned it, so it could not be
-        # deleted then.
+        # If the copy was released during the flush, the release could not delete the blob, because
+        # the flush had pinned it. We therefore delete it here.
         if scope.cancel_called:
             self.store.discard(name)
         if known and not self.store.has(name):
@@ -224,8 +222,10 @@ class CopyHolder:
             self.kept_bytes += size
 
     def trim(self, job: JobId, needed: Needed) -> None:
-        """Release the job's copies that are not in `needed`. This is called after the job has made
-        a checkpoint.
+        """Release the job's copies that are not in `needed`.
+
+        This is called after a checkpoint, in which the script saves its state and so makes earlier
+        results obsolete.
         """
         kept = self._kept.get(job, {})
         self.kept_bytes -= sum(kept.pop(blob) for blob in list(kept) if blob not in needed)
@@ -264,9 +264,9 @@ class CopyHolder:
 
 
 class CopyManager:
-    """Has one job's blobs copied to other peers, and fetches them back when they are needed.
+    """Arranges copies of one job's blobs on other peers, and fetches a blob back when needed.
 
-    It runs on the job's leader. A peer that becomes leader creates a new instance.
+    The manager runs on the job's leader. A peer that becomes leader creates a new instance.
     """
 
     def __init__(
@@ -323,7 +323,7 @@ class CopyManager:
         number and any other blob gets one. `holders` are the peers that already have the blob. By
         default, that is this peer if the blob is in its store.
 
-        Return False if the blob is not tracked because the table of results is full.
+        Return False if the blob is not tracked because too many blobs are tracked already.
         """
         copies = copies or (self._copies if vital else 1)
         if holders is None:
@@ -345,7 +345,7 @@ class CopyManager:
         """Track the blobs that an earlier leader recorded in the job's log, and copy those that
         have too few holders.
         """
-        # An entry of size 0 stands for data that was discarded.
+        # An entry of size 0 stands for data that was discarded, so it needs no copies.
         for stored in (each for each in blobs if each.size):
             here = [self._me] if self._store.has(BlobId(stored.blob)) else []
             self.add(
@@ -360,11 +360,13 @@ class CopyManager:
         return self._plan.sizes()
 
     def release(self, needed: Needed, next_stage: int, helpers: Iterable[PeerId]) -> None:
-        """After a checkpoint, delete the blobs that are not in `needed`, here and on other peers.
+        """Delete the blobs that are not in `needed`, on this peer and on other peers.
 
-        A `Release` message goes to the connected replicas, `helpers` and holders. It also says that
-        the job's stages below `next_stage` are over. If `needed` is too large for a message, the
-        other peers keep their blobs.
+        This follows a checkpoint, in which the script saves its state and so makes earlier results
+        obsolete. A `Release` message goes to the connected replicas, to the blobs' holders, and to
+        `helpers`, which are the peers that run the job's tasks. The message also says that the
+        job's stages (groups of tasks) below `next_stage` are over. If `needed` is too large for a
+        message, the other peers keep their blobs.
         """
         holders = [
             peer
@@ -456,7 +458,8 @@ class CopyManager:
                     await trio.sleep(GATHER_S)
 
     async def _keep_here(self, order: core.Order) -> None:
-        # A blob may be discarded while we are storing the ones before it.
+        # A blob may be discarded while we are storing earlier blobs of the list, so we check each
+        # one just before storing it.
         for blob, size in (each for each in order.blobs if each[0] in self._plan):
             kept = await self._copy_holder.keep(self.job, blob, size, order.sources)
             self.have(self._me, (blob,) if kept else (), () if kept else (blob,))
@@ -563,7 +566,7 @@ class CopyManager:
                 self._wake.unpark_all()
             return await self._body(stored)
         except (BlobUnavailable, BlobMissing, BadBlob, ValueError) as error:
-            log.debug("stored bytes of job %s can't be had: %s", self.job.hex()[:8], error)
+            log.debug("stored data of job %s could not be fetched: %s", self.job.hex()[:8], error)
             return None
 
     async def _body(self, stored: Stored) -> Payload:

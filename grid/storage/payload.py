@@ -36,10 +36,10 @@ READ_BYTES_MAX = capacity.physical_bytes() // 2
 memory.
 """
 SPARSE_BYTES_MAX = 1 << 30
-"""The size above which a sandboxed job's file is rejected if it has holes.
+"""The size above which a sandboxed job's file is rejected if it is sparse (has holes).
 
 A huge sparse file costs the job nothing, but reading it costs the peer memory and time. Smaller
-files may have holes, because some file systems store runs of zeros that way.
+files are allowed to have holes, because some file systems store runs of zeros that way.
 """
 
 
@@ -110,7 +110,8 @@ class SharedFile(SpoolFile):
         """Close the peer's descriptor of the block. Further calls do nothing."""
         if self._fd >= 0:
             os.close(self._fd)
-            # The path contains the descriptor's number, which may be reused for another file.
+            # The path is cleared too, because it contains the descriptor's number, which may be
+            # reused for another file.
             self._fd, self.path = -1, ""
 
 
@@ -163,7 +164,7 @@ def read(body: Payload) -> bytes:
         file.seek(body.offset)
         data = file.read(body.length)
     if len(data) != body.length:
-        raise OSError(f"{body.file.path} is shorter than it was")
+        raise OSError(f"{body.file.path} is shorter than it was when it was received")
     return data
 
 
@@ -187,7 +188,7 @@ def hash_into(hasher: blake3, file: FileIO, length: int) -> blake3:
     buffer = memoryview(bytearray(HASH_BYTES))
     while length > 0:
         if not (count := file.readinto(buffer[:length])):
-            raise OSError(f"{file.name} is shorter than it was")
+            raise OSError(f"{file.name} is shorter than it was when it was received")
         hasher.update(buffer[:count])
         length -= count
     return hasher
@@ -245,15 +246,15 @@ class Spool:
                     release(body)
                     raise OSError(
                         errno.EFBIG,
-                        "an argument or result of more than 1 GiB has holes: use grid.store",
+                        "an argument or result of more than 1 GiB is a sparse file: use grid.store",
                     )
         return body
 
     def unlink(self, path: str) -> None:
         """Delete a spool file that a process has finished reading.
 
-        The name is not checked further. A process that names the wrong file can break only its own
-        job.
+        We don't check that the process was given this file. A process that names the wrong file of
+        the spool can break only its own job.
         """
         with suppress(OSError):
             os.unlink(self.folder / name_of(path))

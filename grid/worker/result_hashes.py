@@ -34,14 +34,14 @@ READ_BYTES: Final = 1 << 20
 def split(body: Payload, count: int) -> list[Payload]:
     """Split a segment with `count` results into one segment per result.
 
-    Raises RefusedError if there should be several results and `body` is not exactly that many plain
-    results.
+    A segment with a single result is returned as it is. Any other segment must hold exactly `count`
+    plain results, or RefusedError is raised.
     """
     if count == 1 and payloads.size_of(body) >= HEAD.size:
         return [body]
     pickles = plain(body)
     if not pickles or len(pickles) != count:
-        raise RefusedError("results that can't be told apart")
+        raise RefusedError(f"the segment can't be split into {count} separate results")
     flags = flags_of(body)
     return [join([each], flags) for each in pickles]
 
@@ -86,8 +86,8 @@ def flags_of(body: Payload) -> int:
 def hash_of(body: Payload) -> bytes:
     """Return the hash of one task's segment. Raises OSError if its file can't be read.
 
-    The probe flags are left out. They record which varying inputs the task read, such as the clock,
-    and are not part of its result.
+    The hash leaves out the header's `PROBE_FLAGS`. These flags record which varying inputs the task
+    read, such as the clock, and are not part of the task's result.
     """
     head = bytearray(_read(body, 0, HEAD.size))
     head[FLAGS_AT] &= ~PROBE_FLAGS

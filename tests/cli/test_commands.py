@@ -218,7 +218,7 @@ def shown(monkeypatch: pytest.MonkeyPatch, peer: Grid, **changes: Any) -> str:
 
 
 def test_show_of_a_job_without_a_leader(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:
-    assert "no machine now. Why: grid explain" in shown(monkeypatch, peer, leader="")
+    assert "no machine now. To see why, type: grid explain" in shown(monkeypatch, peer, leader="")
 
 
 def test_show_of_a_job_that_ended_twice(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:
@@ -226,10 +226,11 @@ def test_show_of_a_job_that_ended_twice(monkeypatch: pytest.MonkeyPatch, peer: G
     text = shown(
         monkeypatch, peer, state="finished", branch="cd" * 20, recovered=True, conflicts=[other]
     )
-    assert "outcomes   2, since it continued in two places. The other: failed on bbbbbbbb" in text
+    outcomes = "2, since the job continued in two places. The other outcome: failed on bbbbbbbb"
+    assert f"outcomes   {outcomes}" in text
     assert "branch     cdcdcdcd" in text
     assert "(epoch 3)" in text
-    assert "continued although most of the machines that kept it were gone" in text
+    assert "continued although most machines with a copy of it were gone" in text
 
 
 def test_jobs_tell_of_two_outcomes(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:

@@ -135,12 +135,15 @@ def test_archive_is_a_picture_of_the_folders(desk: Path, monkeypatch: pytest.Mon
         ("# /// script\n# dependencies = [\n# ///\n", "is not TOML"),
         ("# /// script\n# dependencies = 'numpy'\n# ///\n", "a list of strings"),
         ("# /// script\n# requires-python = '>=3.99'\n# ///\n", "requires Python >=3.99"),
-        ("# /// script\n# requires-python = 'new'\n# ///\n", "no version specifier"),
+        ("# /// script\n# requires-python = 'new'\n# ///\n", "not a valid version specifier"),
         ("# /// script\n# [tool.grid]\n# speed = 3\n# ///\n", "no option 'speed'"),
         ("# /// script\n# [tool.grid]\n# timeout = 'soon'\n# ///\n", "'soon' is not a duration"),
         ("# /// script\n# [tool.grid]\n# retries = -1\n# ///\n", "retries: Expected `int` >= 0"),
-        ("# /// script\n# dependencies = ['two words']\n# ///\n", "'two words' is no requirement"),
-        ("# /// script\n# dependencies = ['./here']\n# ///\n", "is no requirement"),
+        (
+            "# /// script\n# dependencies = ['two words']\n# ///\n",
+            "'two words' is not a valid requirement",
+        ),
+        ("# /// script\n# dependencies = ['./here']\n# ///\n", "is not a valid requirement"),
     ],
 )
 def test_what_is_wrong_is_one_line(desk: Path, text: str, message: str) -> None:

@@ -1,4 +1,4 @@
-"""Stores the jobs that have ended on this peer, and removes them when their time is over.
+"""Stores the jobs that have ended on this peer, and removes them when they expire.
 
 - `archive.py` is the collection of ended jobs. Read it first.
 - `folders.py` names and reads the files in one job's folder.

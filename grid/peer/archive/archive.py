@@ -1,6 +1,6 @@
 """The archive: the ended jobs that this peer keeps, and a record of those that it has removed.
 
-Each ended job has a folder in the peer's home, and the folders are the source of truth. Reading
+Each ended job has a folder on the peer's disk, and the folders are the source of truth. Reading
 thousands of folders would slow down the peer's start, so the file `jobs.index` caches a summary of
 each one. A starting peer compares each folder's fingerprint (`folders.stamp`) with the index, and
 reads only the folders that are new or have changed. The index may therefore be lost or damaged at
@@ -39,8 +39,8 @@ from grid.scheduler.summary import describe, summary
 KEEP_S: Final = 30 * 86_400.0
 """The time for which an ended job is kept, unless `grid join --keep` sets another."""
 JUST_ENDED_S: Final = 60.0
-"""If a job is archived within this time of its end, its retention period starts at the end. All
-peers that keep the job then report the same expiry time.
+"""If a job is archived within this many seconds after it ended, its retention period is counted
+from the job's end time. All peers that keep the job then report the same expiry time.
 """
 LOADED_MAX: Final = 200
 """The number of ended jobs that stay in memory. The text that a job's tasks printed exists only in
@@ -50,7 +50,8 @@ TOMBSTONES_MAX: Final = 10_000
 """The number of tombstones that are kept. Each takes about 400 bytes of memory and 900 of disk."""
 BATCH_JOBS: Final = 250
 """The number of jobs that are read or written at once, so that a long list is never in memory as a
-whole. A batch of the largest possible rows fits into one frame of the control socket.
+whole. Even with the largest possible rows of `grid jobs`, a batch fits into one message from the
+peer to that command.
 """
 DELETING_SUFFIX: Final = ".removed"
 """A folder is renamed with this suffix before it is deleted, which makes the removal atomic."""
@@ -64,7 +65,9 @@ Record = tuple[Entry, dict[str, Any]]
 
 
 def pins_of(job: bytes) -> str:
-    """Return the owner name under which an ended job's files are pinned in the blob store."""
+    """Return the owner name under which an ended job's files are pinned, which protects them from
+    eviction from the peer's store of files.
+    """
     return f"outcome:{job.hex()}"
 
 
@@ -121,8 +124,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
     def load(self, recover: Callable[[Path], bool]) -> None:
         """Update the index from the folders, and pin the files of all ended jobs.
 
-        `recover` is called with each folder that lacks a spec or an outcome. It returns True if the
-        folder holds an ended job afterwards.
+        `recover` is called with each folder that lacks the job's spec (its signed description) or
+        its outcome. `recover` returns True if the folder holds an ended job afterwards.
         """
         self._index.load()
         self._tombstones.load()
@@ -157,7 +160,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
                 self._index.drop(JobId(bytes.fromhex(os.path.basename(path))))
             if os.path.exists(path):
                 damaged(Path(path), error)
-        # Other errors may be temporary, such as a lack of file descriptors.
+        # Other errors, such as a lack of file descriptors, may be temporary, so the folder is not
+        # treated as damaged.
         except OSError as error:
             log.warning(
                 "the folder of job %s can't be read now: %s", os.path.basename(path)[:8], error
@@ -338,10 +342,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
         ]
 
     def matching(self, text: str, count: int) -> list[JobId]:
-        """Return up to `count` jobs that may be named `text`, and as many whose ids begin with it.
+        """Return the jobs that `text` may refer to, either by name or by a prefix of the id.
 
-        Names are compared by their hashes, so the caller must check the real names. The newest jobs
-        with that name are chosen.
+        Up to `count` jobs of each kind are returned, and the newest are preferred among those that
+        match by name. Names are compared by their hashes, so the caller must check the real names.
         """
         wanted, prefix = name_hash(text), text.lower()
         named = (entry for entry in self.listed() if entry.name_hash == wanted)
@@ -353,7 +357,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         return [JobId(entry.job) for entry in found]
 
     def rows(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
-        """Return the rows of `grid jobs` for those of the jobs that are kept or were removed."""
+        """Return the row of `grid jobs` for each of `jobs` that is kept or has a tombstone."""
         jobs = list(jobs)
         found = self._tombstones.details(jobs) | self._index.details(jobs)
         # If lines of the index were damaged after it was loaded, rebuild them from the folders.

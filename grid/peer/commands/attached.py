@@ -4,8 +4,8 @@ Normally the peer starts a job's driver, which is the process that runs the scri
 calls. In an *attached* job, the driver is the user's own process. It connects to the control
 socket, and that connection then carries its calls and their results.
 
-The job is signed, and other peers run its tasks, as for any other job. But the peer can't restart
-the user's process, so the job has no replicas and ends when the connection closes.
+Like any other job, an attached job is signed, and other peers run its tasks. But no peer can
+restart the user's process, so the job is not replicated and ends when the connection closes.
 """
 
 from __future__ import annotations
@@ -94,8 +94,9 @@ async def run_attached(
 ) -> Any:
     """Create a job for the calling process, and serve it until that process disconnects.
 
-    `alone` means that the grid has no other peer, so the process's packages need not be locked for
-    installation elsewhere. Raises ControlError or OSError if the job can't be created.
+    `alone` means that the grid has no other peer. No other machine then has to install the
+    process's packages, so no lock file is made for them. Raises ControlError or OSError if the job
+    can't be created.
     """
     submissions.check_allowed()
     params = call.params
@@ -120,8 +121,8 @@ async def run_attached(
             "options": {"network": params.get("network")},
         }
         spec, signed, _, _ = await submissions.accept(submission, pins)
-    # This machine's policy refuses the job's tasks, so they must all run on other peers. The driver
-    # may stay, since it is the user's own process.
+    # If this machine's policy refuses the job, the job gets no slots here, so all its tasks run on
+    # other peers. The driver still runs here, since it is the user's own process.
     if services.refusal(spec):
         services = replace(services, slots=Slots(services.slots.pool, 0))
     stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})

@@ -74,8 +74,8 @@ class Presence:
     def met(self, peer: PeerId, name: str) -> None:
         """Record the name of a machine that has just answered.
 
-        The machine also counts as reachable, so its loss is reported even if no check has seen it
-        yet.
+        The machine is also marked as reachable. If it disappears before the next periodic check,
+        that check therefore still reports it as gone.
         """
         self._reached.add(peer)
         if name and (peer in self._names or len(self._names) < NAMES_MAX):
@@ -90,8 +90,9 @@ class Presence:
         return {peer: now_s - at_s for peer, at_s in self._gone_s.items()}
 
     def copies(self) -> dict[PeerId, str]:
-        """Return the machines whose identity a rejected clone has used recently, with its
-        address.
+        """Return the machines that were recently cloned, each with the address of its clone.
+
+        A clone is a second machine with the same identity. Its connections are rejected.
         """
         until_s = trio.current_time() - GONE_SHOWN_S
         self._copies = {peer: copy for peer, copy in self._copies.items() if copy[1] > until_s}
@@ -109,8 +110,8 @@ class Presence:
             address = address[:NAME_CHARS_MAX]
             if self.copies().get(peer) != address:
                 self.tell(
-                    f"a copy of {self.name(peer)} at {address} was turned away. There, type: grid "
-                    "join --new-identity"
+                    f"a copy of {self.name(peer)} at {address} was rejected. "
+                    "On the copy, type: grid join --new-identity"
                 )
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())
@@ -137,8 +138,8 @@ class Presence:
     def _moved(self) -> dict[PeerId, list[str]]:
         """Report new and ended jobs, and return the texts about jobs that have a new leader.
 
-        The texts are grouped by former leader, so that the caller can combine them with the loss of
-        that machine.
+        The texts are grouped by the job's former leader. If that machine is gone, the caller can
+        then report the machine and its jobs in one line.
         """
         entries = self._jobs.board.entries()
         before = self._leaders
@@ -185,7 +186,8 @@ class Presence:
 
     def tell(self, text: str) -> None:
         """Report one line to the user, and keep it for `grid status`."""
-        # Other members choose the names in the text, and must not be able to add lines.
+        # Other members of the grid choose the names in the text. Line breaks are removed so that a
+        # name can't forge additional lines.
         text = " ".join(text[:NEWS_CHARS_MAX].splitlines())
         self.news.append((trio.current_time(), text))
         self._notify_user(text)

@@ -56,10 +56,10 @@ def export_key(
 
 
 def import_key(home: Home, text: str) -> Membership:
-    """Make this machine an admin of the grid of the recovery key `text`, and return its membership.
+    """Use the recovery key `text` to make this machine an admin, and return the new membership.
 
-    No peer may be running in `home`. Raises ControlError if the key can't be used, and OSError if
-    the home can't be written.
+    `home` is the data folder of this machine's peer (its daemon), which must not be running. Raises
+    ControlError if the key can't be used, and OSError if the folder can't be written.
     """
     try:
         content = base64.b64decode(text.strip().removeprefix(RECOVERY_KEY))
@@ -69,14 +69,16 @@ def import_key(home: Home, text: str) -> Membership:
         key = Membership(grid, Identity.from_seed(seed), chain)
     except (ValueError, MembershipError):
         raise ControlError(
-            "usage", "this is no recovery key, or a damaged one", "one is made by: grid keys export"
+            "usage",
+            "this is not a recovery key, or the key is damaged",
+            "to make a recovery key, type: grid keys export",
         ) from None
     forget_if_out(home)
     identity, now_s = identity_of(home), time.time()
     if (saved := load(home, identity)) is not None:
         if saved[0].grid != grid:
             message = (
-                f"this home belongs to grid {saved[0].grid.hex()[:8]}, the key to grid "
+                f"this machine belongs to grid {saved[0].grid.hex()[:8]}, but the key is for grid "
                 f"{grid.hex()[:8]}"
             )
             raise ControlError("other-grid", message, "set GRID_HOME to another folder")
@@ -89,7 +91,7 @@ def import_key(home: Home, text: str) -> Membership:
         name = home.settle(JoinOptions(), save=False).name or ""
         roster.add(self_admitted(admin.chain, identity, name, key.identity, now_s), now_s)
     except (ValueError, MembershipError) as error:
-        hint = "ask an admin for: grid invite --role admin"
+        hint = "ask an admin to invite this machine with: grid invite --role admin"
         raise ControlError("refused", f"this recovery key can't be used: {error}", hint) from None
     write_file(home.roster, roster.dump())
     save(home, admin, addresses)

@@ -1,9 +1,9 @@
-"""Migrates the list of trusted machines in a peer's home from format 1.
+"""Migrates the list of trusted machines from format 1 of a peer's home (its data folder).
 
 Format 1 saved the arguments of `grid join --trust` in the settings file, as the user had typed
 them. The current format has a separate file with full ids, which `grid.peer.policy.trust` reads. An
-abbreviated id is resolved against the peer's saved contacts. If it doesn't match exactly one, it is
-dropped with a warning.
+abbreviated id is resolved against the peer's saved contacts. An id that doesn't match exactly one
+contact is dropped with a warning.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ def convert(home: Home, disk: Disk) -> None:
         grid, chain, _ = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
         )
-    # A trust list belongs to one grid, and this home has no readable membership.
+    # A trust list is stored under the id of its grid. Without a readable membership that id is
+    # unknown, so no list is written.
     except (FileNotFoundError, codec.CodecError):
         return
     # A machine that joined with --same-owner trusts its owner's machines by default. That default
@@ -55,8 +56,9 @@ def convert(home: Home, disk: Disk) -> None:
 
 
 def _resolve(word: str, contacts: list[str]) -> str | None:
-    """Return the full id or the group "all" that a saved word stands for, or None if it is
-    unclear.
+    """Return the full id, or the group "all", that a saved argument of `--trust` stands for.
+
+    Return None if the argument doesn't identify exactly one machine.
     """
     if word == ALL or re.fullmatch(r"[0-9a-f]{40}", word):
         return word

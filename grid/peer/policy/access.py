@@ -48,30 +48,32 @@ class Who(enum.Enum):
     """The classes of senders. Each value is the wording that an error message uses."""
 
     MEMBER = "any member"
-    WORKER = "a member with the role to work, or the job's submitter"
+    WORKER = "a member with the work role, or the job's submitter"
     RUNNER = "a peer that runs the job"
 
 
 RULES: Final[dict[type[messages.Message], Who]] = {
-    # Any member forwards announcements. `open_spec` checks the role of the job's submitter.
+    # Any member may forward the announcement of a job, because `open_spec` separately checks the
+    # role of the job's submitter.
     messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
-    # All questions but "cancel", "forget" and "fetched" only read. Their handlers check those
-    # three.
+    # Most kinds of Ask only read. The three that change something ("cancel", "forget" and
+    # "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
     # Any member may need to check a peer's claim to lead a job.
     messages.Survey: Who.MEMBER,
     messages.Renew: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
-    # Evidence is signed, so its sender doesn't matter.
+    # Evidence that a peer returned a wrong result is signed, so its sender doesn't matter.
     messages.Evidence: Who.MEMBER,
     # Any member that knows the hash of a stored file may read that file.
     messages.Fetching: Who.MEMBER,
     # The file system checks permissions itself.
     messages.Files: Who.MEMBER,
-    # The answer contains the key to the job's environment variables.
+    # Steal asks for tasks. It is restricted because the answer contains the key that decrypts the
+    # job's environment variables.
     messages.Steal: Who.RUNNER,
     # Helpers, the peers that run a job's tasks, send these. They need only WORKER, so that results
     # still count if they were computed before the helper's policy changed.
@@ -112,8 +114,9 @@ class Access:
     mesh: Mesh
     jobs: JobRegistry
     _peers: dict[PeerId, tuple[Certificate, Policy]] = field(default_factory=dict, init=False)
-    """The certificate and policy of each connected peer. The mesh forgets a connection as soon as
-    it closes, but an entry here stays until the connection's last message has been handled.
+    """The certificate and policy of each connected peer. `mesh`, which manages the connections,
+    forgets a connection as soon as it closes. An entry in this table stays until the connection's
+    last message has been handled.
     """
 
     def up(self, peer: PeerId, hello: Hello) -> None:
@@ -228,7 +231,7 @@ class Access:
         """
         who, known = RULES.get(type(message)), self._of(peer)
         if who is None or known is None:
-            raise RefusedError(f"{type(message).__name__} is not expected here")
+            raise RefusedError(f"{type(message).__name__} is not expected from this sender")
         if (
             who is Who.MEMBER
             or (who is Who.WORKER and policy.has_role(known[0], None))
@@ -285,7 +288,7 @@ class Access:
             if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S or not was_granted(
                 peer, grants, job, leaders
             ):
-                raise NoAnswer("nothing shows that the asker works for the job")
+                raise NoAnswer("the requesting peer has not proved that it works for the job")
             entry.helpers.add(peer)
         return True
 
@@ -297,21 +300,21 @@ class Access:
         """
         known = self._of(by)
         if known is None:
-            raise ControlError("refused", "the peer that asks is not connected")
+            raise ControlError("refused", "the peer that asked to cancel the job is not connected")
         if not known[0].roles & Role.SUBMIT:
             raise ControlError(
                 "role",
                 "this machine's membership doesn't let it cancel jobs",
-                "cancel it where it was submitted",
+                "cancel the job on the machine that submitted it",
             )
         if known[0].owner != run.spec.owner and not (force and known[0].roles & Role.ADMIN):
             owner = run.spec.owner_name or run.spec.owner.hex()[:8]
             mine = (
-                "if the machines are all yours, join them with what this prints: grid invite "
+                "if the machines are all yours, join them with an invite from: grid invite "
                 "--same-owner"
             )
             admin = (
-                "this machine is no admin"
+                "this machine is not an admin"
                 if force
                 else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
             )

@@ -1,12 +1,13 @@
-"""Makes sure that a job is led by a machine that can run it, and that another could take over.
+"""Makes sure that a job's leader can run the job, and that another machine could take over.
 
-Storing a replica of a job's log doesn't prove that a machine can run the job. It may lack the job's
-Python version, for example.
+The leader is the machine that runs the job's script. Other machines store replicas of the job's
+log, and one of them is elected if the leader dies. But storing a replica doesn't prove that a
+machine can run the job. The machine may lack the job's Python version, for example.
 
 - `replicated_run.py` runs a job on its leader, and hands the job over if it can't start there. Read
-  it first.
+  this file first.
 - `successors.py` searches for another machine that can start the job.
 - `readiness.py` finds out whether this machine can start a job, by trying.
-- `detach_wait.py` and `standby.py` are the two waits of `grid submit -d`: first for copies of the
-  job's files, and then for a machine that is ready to take over.
+- `detach_wait.py` makes `grid submit -d` wait until the job's files have been copied. `standby.py`
+  then makes it wait until another machine is ready to take over.
 """

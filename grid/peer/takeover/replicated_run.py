@@ -53,8 +53,8 @@ YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
 """A job fails once its workers have failed to start this many times on one machine while its script
-was running. The machine passed its readiness trials in between, so the job itself is the likely
-cause.
+was running. Between these failures the machine has passed a trial start of the job (see
+`readiness.py`), so the job itself is the likely cause.
 """
 
 
@@ -66,10 +66,11 @@ def note_startable(replica: Replica) -> None:
 
 
 def observed(replica: Replica, peer: PeerId) -> Prepared | None:
-    """Infer from the job's log whether a peer that can't be asked is able to run the job.
+    """Infer from the job's log whether a peer is able to run the job.
 
-    A peer that has finished tasks is ready, and one that has reported a problem is unable. For any
-    other peer, return None.
+    This is for peers of an older release, which can't be asked directly. A peer that has finished
+    tasks is ready, and a peer that has reported a problem is unable. For any other peer, return
+    None.
     """
     if peer in replica.job_state.tallies:
         return READY
@@ -119,8 +120,9 @@ class ReplicatedRun(JobRun):
         return outcome
 
     def _start_timer(self, nursery: trio.Nursery) -> None:
-        """Start enforcing `--timeout` now. `JobRun` would do so only once the script has
-        started.
+        """Start enforcing `--timeout` at once, so that it also applies while the job waits.
+
+        `JobRun` starts the timer only after the script has started.
         """
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
@@ -131,7 +133,8 @@ class ReplicatedRun(JobRun):
     @property
     def _is_startable(self) -> bool:
         state = self.replica.job_state
-        # A leader of an earlier release writes no note, but it announces that the job is running.
+        # A leader of an older release doesn't write the note. If the note is missing, an earlier
+        # announcement that the job was running therefore counts as proof.
         return (
             bool(state.tallies)
             or state.notes.get(STARTABLE, YES if self._was_running else NO) == YES
@@ -173,8 +176,8 @@ class ReplicatedRun(JobRun):
             self._recorder.lose()
         self._has_opened = True
         self._execution = Execution()
-        # Waiting for this note to be committed also waits for all earlier events. That is necessary
-        # because a later outcome takes the length of the output from the log's state.
+        # Once this note is committed, all earlier events are committed too. We must wait for them,
+        # because the job's outcome will take the length of the output from the committed state.
         with suppress(NotLeadingError):
             await self.replica.committed(
                 self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
@@ -214,14 +217,14 @@ class ReplicatedRun(JobRun):
             if search.ready_voters:
                 await self._hand_over(search.ready_voters)
             elif own == READY:
-                # The log and the peers that run tasks expect one execution of the script per epoch,
-                # so a second execution needs a new election. Its winner starts the job or hands it
-                # back.
+                # The script has already started once in this epoch. The log and the peers that run
+                # tasks expect only one start per epoch, so we force a new election. The winner
+                # either starts the job or hands it back to this machine.
                 replica.resign([self._services.me])
             elif own != PREPARING and search.is_exhausted:
                 if search.untested_voters:
-                    # A peer of an older release fails the job if it can't start it, so it is the
-                    # last resort.
+                    # Untested voters run an older release, which fails the job if it can't start
+                    # it. They are therefore the last resort.
                     await self._hand_over(search.untested_voters)
                 elif not self._is_startable and (reasons := search.explain(self._own)):
                     return Outcome(FAILED, None, self._failure(search, reasons))
@@ -230,7 +233,10 @@ class ReplicatedRun(JobRun):
             await search.pause()
 
     async def _hand_over(self, voters: list[PeerId]) -> None:
-        """Resign in favour of those `voters` that have the whole log. If none has, do nothing."""
+        """Resign in favour of those `voters` that have the whole log. Do nothing if none has it.
+
+        Voters are the members of the job's Raft group that can be elected.
+        """
         replica, raft = self.replica, self.replica.raft
         if self.epoch == 1 and not replica.branch.name:
             # `grid submit -d` waits for the job's files to be copied, and only the leader learns
@@ -246,8 +252,9 @@ class ReplicatedRun(JobRun):
             replica.resign(successors)
 
     def _failure(self, search: Search, reasons: list[dict[str, Any]]) -> str:
-        """Return the error of a job that no machine could start, giving a shared reason only
-        once.
+        """Return the error message for a job that no machine could start.
+
+        If all machines gave the same reason, the message states it only once.
         """
         if self._own is not None and all(
             answer in (None, self._own) for answer in search.answers.values()
@@ -261,7 +268,8 @@ class ReplicatedRun(JobRun):
         """Queue a helper's message until the job's workspace is ready."""
         if isinstance(message, Claims) and message.blocked:
             self._note_complaint(peer, message.blocked)
-        # Helpers keep resending these two messages, which would pile up during a long wait.
+        # Claims and Completed are dropped while the job waits. Helpers keep resending them, so they
+        # would pile up in the queue.
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 
@@ -270,8 +278,9 @@ class ReplicatedRun(JobRun):
         super().report_blocked(peer, reason)
 
     def _note_complaint(self, peer: PeerId, reason: str) -> None:
-        """Record in the log that a helper can't run the job, if later leaders can't ask that
-        helper.
+        """Record in the log that a helper can't run the job.
+
+        This is done only for a helper of an older release, which later leaders can't ask directly.
         """
         key = _complaint_key(peer)
         if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:

@@ -44,17 +44,17 @@ Early rounds are frequent because a job without packages is prepared in a tenth 
 user of `grid submit -d` is waiting.
 """
 ANSWER_S: Final = 2.0
-"""The time that a peer has to answer. It can be short, since the peer doesn't wait for its
-trial.
+"""The time that a peer has to answer. It can be short, because the peer answers at once and
+prepares the job in the background.
 """
 SILENT_S: Final = 10.0
-"""A connected peer that doesn't answer counts as preparing for this long. It may be busy, or the
-job's announcement may not have reached it yet.
+"""A connected peer that doesn't answer counts as preparing for this long. The peer may be busy, or
+may not have heard of the job yet.
 """
 OBSERVE_S: Final = limits.LEASE_S
-"""The delay before the readiness of a peer that can't be asked is inferred. By then, the peer has
-reported to the leader if it can't run the job. If it gave the job up because it was leaving the
-grid, it has left by then.
+"""The delay before we infer the readiness of a peer that can't be asked. If such a peer can't run
+the job, it will have told the leader within this time. If the peer only gave up the job because it
+was leaving the grid, it will have disconnected within this time.
 """
 VOTERS_FIRST_S: Final = 10.0
 """Outsiders are not asked for this long, provided that some voter is still preparing."""
@@ -63,11 +63,11 @@ OUTSIDERS_MAX: Final = 8
 a job's packages everywhere at once.
 """
 RECRUIT_S: Final = 15.0
-"""If a ready outsider has not become a voter in this time, the next ready one is tried."""
+"""If a ready outsider has not become a voter in this time, the next ready outsider is tried."""
 WIDEN_S: Final = 30.0
 """A search that has run out of peers connects to more members of the grid this often."""
 REASONS_MAX: Final = 5
-"""The number of different reasons that the user is shown for why machines can't start a job."""
+"""The user is shown at most this many different reasons why machines can't start a job."""
 
 
 @dataclass(frozen=True)
@@ -197,7 +197,8 @@ class Search:
 
     @property
     def _may_recruit(self) -> bool:
-        # `--replicas 1` promises that no other machine ever runs the script.
+        # `--replicas 1` promises that no other machine ever runs the script, so it forbids
+        # recruiting.
         return self._replica.spec.options.replicas > 1
 
     def _ready(self) -> list[PeerId]:

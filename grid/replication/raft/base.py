@@ -55,7 +55,7 @@ MOVES: Final = frozenset(
     {
         (Role.FOLLOWER, Role.FOLLOWER),  # There is a new term or a new leader.
         (Role.FOLLOWER, Role.PRE_CANDIDATE),  # The election timeout has passed.
-        (Role.FOLLOWER, Role.CANDIDATE),  # It was appointed leader or successor.
+        (Role.FOLLOWER, Role.CANDIDATE),  # It was appointed, or a leader chose it as successor.
         (Role.PRE_CANDIDATE, Role.PRE_CANDIDATE),  # It got too few answers and tries again.
         (Role.PRE_CANDIDATE, Role.CANDIDATE),  # A majority would vote for it.
         (Role.PRE_CANDIDATE, Role.FOLLOWER),  # It was rejected, or another member leads.
@@ -162,7 +162,7 @@ class RaftBase:
 
     def _new_term(self, term: int) -> None:
         """Enter a higher term, with no vote and no leader yet."""
-        self._require(term > self.term, f"term {term} is not higher")
+        self._require(term > self.term, f"the new term {term} is not higher than {self.term}")
         self.term, self.vote, self.leader = term, None, None
 
     def _become_follower(
@@ -208,8 +208,8 @@ class RaftBase:
     def may_stand(self) -> bool:
         """Return whether this member may start an election.
 
-        A voter may. A voter whose removal is not committed yet also may, because the group might
-        need it as leader to commit that removal (section 4.2.2).
+        Any voter may start one. So may a former voter whose removal is not committed yet, because
+        the group might need that member as leader to commit the removal (section 4.2.2).
         """
         log = self.log
         if self.node in log.config.voters:
@@ -240,5 +240,6 @@ class RaftBase:
             self._emit(ApplySnapshot(self.log.snapshot))
         self._restart_election_timer()
         if self.log.config.voters == (self.node,):
-            # The only voter has no leader to wait for.
+            # If this member is the only voter, no other leader can exist, so it starts an election
+            # at once.
             self.election_due_s = self._now_s

@@ -63,7 +63,7 @@ class Durable:
                         f"the journal goes back from term {self.hard.term} to {record.term}"
                     )
                 if record.term == self.hard.term and self.hard.vote not in (None, record.vote):
-                    raise InvariantError(f"a second vote in term {record.term}")
+                    raise InvariantError(f"the journal has a second vote in term {record.term}")
                 self.hard = record
             case Appended():
                 position = record.entries[0].index - self.snapshot.index - 1
@@ -75,11 +75,13 @@ class Durable:
             case Snapshot():
                 if record.index < self.snapshot.index:
                     raise InvariantError(
-                        f"the journal goes back to a snapshot of entry {record.index}"
+                        f"the journal goes back from a snapshot at entry {self.snapshot.index} "
+                        f"to a snapshot at entry {record.index}"
                     )
                 covered = record.index - self.snapshot.index
                 terms = [self.snapshot.term, *(entry.term for entry in self.entries)]
-                # The later entries stay only if the snapshot belongs to this log.
+                # The entries after the snapshot are kept only if this log has an entry with the
+                # snapshot's index and term. Otherwise they conflict with the snapshot.
                 agrees = covered < len(terms) and terms[covered] == record.term
                 self.entries = self.entries[covered:] if agrees else []
                 self.snapshot = record
@@ -96,8 +98,9 @@ def founding(
 ) -> tuple[Record, ...]:
     """Return the first records in the journal of a founding member of a new group.
 
-    They set term 1 with a vote for the appointed `leader`. They store `config` and the initial
-    state `data` as a snapshot at index 1, and `payloads` as the entries after it.
+    The records set term 1 with a vote for the appointed `leader`. They store `config` and the
+    initial state `data` as a snapshot at index 1. Each of `payloads` becomes an entry after that
+    snapshot.
     """
     entries = tuple(
         Entry(index, 1, Kind.DATA, payload) for index, payload in enumerate(payloads, 2)
@@ -171,8 +174,8 @@ class RaftLog:
         """Return the entries [first, last]. Raises InvariantError unless all are in memory."""
         if not self._base_index < first or last > self.last_index:
             raise InvariantError(
-                f"entries {first} to {last} are asked for, "
-                f"{self._base_index + 1} to {self.last_index} are kept"
+                f"entries {first} to {last} were requested, but only entries "
+                f"{self._base_index + 1} to {self.last_index} are in memory"
             )
         return tuple(self._entries[first - self._base_index - 1 : last - self._base_index])
 
@@ -191,8 +194,9 @@ class RaftLog:
         return tuple(batch)
 
     def up_to_date(self, last_term: int, last_index: int) -> bool:
-        """Return whether a log with this last entry is at least as up to date as this log
-        (3.6.1).
+        """Return whether a log with the given last entry is at least as up to date as this log.
+
+        Section 3.6.1 defines the comparison.
         """
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
@@ -236,7 +240,7 @@ class RaftLog:
     def compact(self, snapshot: Snapshot) -> None:
         """Discard the entries that this member's own `snapshot` covers, except for the last few."""
         if self.term_at(snapshot.index) != snapshot.term:
-            raise InvariantError(f"a snapshot of entry {snapshot.index} is not of this log")
+            raise InvariantError(f"the snapshot at entry {snapshot.index} does not match this log")
         self.bytes_after_snapshot = 0
         keep = trail_bytes = 0
         for entry in reversed(self._entries):

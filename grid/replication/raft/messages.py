@@ -81,10 +81,10 @@ class Config(codec.Struct, array_like=True, frozen=True, gc=False):
         if len(peers) > MEMBERS_MAX:
             return f"at most {MEMBERS_MAX} members are allowed"
         if len(set(peers)) != len(peers):
-            return "a peer stands in it twice"
+            return "a peer is listed twice"
         if list(self.voters) != sorted(self.voters) or list(self.learners) != sorted(self.learners):
-            return "its members are not sorted"
-        return "" if self.voters else "it has no voters"
+            return "the members are not sorted"
+        return "" if self.voters else "there are no voters"
 
 
 def config_of(voters: object, learners: object = ()) -> Config:
@@ -94,7 +94,7 @@ def config_of(voters: object, learners: object = ()) -> Config:
     """
     config = Config(tuple(sorted(voters)), tuple(sorted(learners)))  # type: ignore[call-overload]
     if config.fault():
-        raise ValueError(f"no configuration: {config.fault()}")
+        raise ValueError(f"invalid configuration: {config.fault()}")
     return config
 
 
@@ -291,9 +291,9 @@ def entries_fault(prev_index: int, prev_term: int, term: int, entries: tuple[Ent
     """
     for number, entry in enumerate(entries, prev_index + 1):
         if entry.index != number:
-            return "its entries are not numbered in sequence"
+            return "the entries are not numbered in sequence"
         if not prev_term <= entry.term <= term:
-            return "the terms of its entries decrease or exceed its own"
+            return "the terms of the entries decrease or exceed the message's term"
         prev_term = entry.term
         if entry.kind is Kind.CONFIG:
             try:
@@ -301,39 +301,39 @@ def entries_fault(prev_index: int, prev_term: int, term: int, entries: tuple[Ent
             except codec.CodecError as error:
                 why = str(error)
             if why:
-                return f"an entry holds no configuration: {why}"
+                return f"an entry holds an invalid configuration: {why}"
         elif entry.kind is Kind.NOOP and entry.data:
-            return "a no-op carries data"
+            return "a no-op entry carries data"
     return ""
 
 
 def _message_fault(message: RaftMessage) -> str:
     """Return the reason why the message's fields contradict each other, or "" if they do not."""
     if message.term == 0 and not isinstance(message, VoteReply | AppendReply):
-        return "nobody leads or stands in term 0"
+        return "the term is 0, in which there can be no leader or candidate"
     if isinstance(message, AppendEntries):
         if message.prev_term > message.term or (message.prev_index == 0) != (
             message.prev_term == 0
         ):
-            return "the entry before its entries can't exist"
+            return "prev_index and prev_term describe an entry that can't exist"
         size = sum(entry.size_bytes for entry in message.entries)
         if len(message.entries) > 1 and size > APPEND_BYTES_MAX:
-            return f"{size} bytes of entries: at most {APPEND_BYTES_MAX} are allowed"
+            return f"the entries have {size} bytes, but at most {APPEND_BYTES_MAX} are allowed"
         return entries_fault(message.prev_index, message.prev_term, message.term, message.entries)
     if isinstance(message, InstallSnapshot):
         if message.last_term > message.term:
-            return "its snapshot is of a later term"
+            return "the snapshot has a later term than the message"
         if message.offset + len(message.data) > message.total_bytes:
-            return "its chunk reaches over the snapshot's end"
+            return "the chunk extends beyond the end of the snapshot"
         if not message.data and message.total_bytes:
-            return "its chunk is empty"
+            return "the chunk is empty"
         return message.config.fault()
     if isinstance(message, RequestVote):
         if message.last_term >= message.term or (message.last_index == 0) != (
             message.last_term == 0
         ):
-            return "its log can't exist"
+            return "last_index and last_term describe a log that can't exist"
         return "a pre-vote can't be forced" if message.pre and message.force else ""
     if isinstance(message, AppendReply) and not message.ok and message.hint_index > message.index:
-        return "its hint lies after what it refused"
+        return "hint_index is greater than the rejected index"
     return ""

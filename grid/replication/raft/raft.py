@@ -14,7 +14,7 @@ list of members, term 1, and each member's vote for an appointed leader. The app
 only once: a member that restarts from disk must win an election before it leads.
 
 This class offers no read operation. Callers rely only on committed log entries, so a read never
-depends on the leader's lease or on accurate clocks.
+depends on this member still being the leader, or on accurate clocks.
 """
 
 from __future__ import annotations
@@ -97,8 +97,11 @@ class Raft(CandidateRole, FollowerRole):
         """
         if config.fault() or node not in config.members or leader not in config.voters:
             raise ValueError(
-                "no group can be founded: "
-                + (config.fault() or f"its leader {leader} or this member {node} is not in it")
+                "the group can't be founded: "
+                + (
+                    config.fault()
+                    or f"the leader {leader} is not a voter, or {node} is not a member"
+                )
             )
         records = founding(config, leader, data, payloads)
         raft = cls(node, Durable(records), rng, now_s)
@@ -153,12 +156,13 @@ class Raft(CandidateRole, FollowerRole):
         return self._taken()
 
     def _receive(self, sender: NodeId, message: RaftMessage) -> None:
-        """Handle a message, after comparing its term with this member's to see which is
+        """Handle a message. Terms are compared first, because either side's term may be
         outdated.
         """
         if message.term > self.term and adopts_term(message):
             if isinstance(message, RequestVote) and not message.force and self._hears_leader():
-                # A member that hears its leader ignores candidates (section 4.2.3).
+                # A member that has recently heard from its leader ignores candidates, so that they
+                # can't disrupt a working group (section 4.2.3).
                 return
             self._enter_higher_term(message)
         if message.term < self.term:
@@ -170,7 +174,9 @@ class Raft(CandidateRole, FollowerRole):
             case VoteReply():
                 self._vote_reply(sender, message)
             case AppendEntries() | InstallSnapshot():
-                self._require(self.role is not Role.LEADER, f"{sender} leads term {self.term} too")
+                self._require(
+                    self.role is not Role.LEADER, f"{sender} also claims to lead term {self.term}"
+                )
                 self._become_follower(message.term, sender)
                 self._persist_hard()
                 if isinstance(message, AppendEntries):

@@ -10,8 +10,8 @@ and `records.py` holds the state of each stage. This module does no I/O.
 - A committed event cannot be removed from the log, so applying it never raises. An event that is
   invalid or outdated is ignored.
 - A task can be reported more than once, for example by two machines. The first event that marks it
-  as done, failed or cancelled counts. The task is reopened only by `Redo`, or when a replay
-  declares it again.
+  as done, failed or cancelled counts. The task is reopened only if its result is lost (`Redo`), or
+  if the log declares the task again during a replay.
 - A script that takes results as they finish may depend on their order, so a replay must repeat that
   order. Each such result therefore gets a turn, which is a number that grows as results are
   recorded. A task keeps its turn when its result is recorded again or recomputed.
@@ -47,9 +47,9 @@ close.
 class Provisional(msgspec.Struct, array_like=True, frozen=True):
     """The starting point of a branch that is not confirmed yet.
 
-    A branch is a new history of the job, which survivors open after most copies of the log have
-    become unreachable. The other machines may still be running the job, so the branch's output is
-    held back until it is confirmed.
+    If most copies of a job's log become unreachable, the remaining machines continue the job in a
+    new Raft group, which is called a branch. The unreachable machines may still be running the job
+    too. The branch's output is therefore held back from the user until the branch is confirmed.
     """
 
     lengths: tuple[int, int]
@@ -70,7 +70,11 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Dropped(msgspec.Struct, array_like=True):
-    """Statistics about the stages that checkpoints have removed from the state."""
+    """Statistics about the stages that checkpoints have removed from the state.
+
+    A checkpoint is the script's saved state. It makes the stages before it unnecessary for a
+    replay.
+    """
 
     first: int = -1
     """The index of the first stage that was removed, or -1 if there is none."""
@@ -138,9 +142,10 @@ class JobState:
         self._apply[type(event)](event)
 
     def blobs(self) -> Iterator[Stored]:
-        """Yield every blob (a file named by its hash) that the state refers to, in its full length.
+        """Yield every blob (a file named by its hash) that the state refers to.
 
-        These blobs hold arguments, results, checkpoints, and values that tasks have stored.
+        Each item covers the whole blob, even if the state uses only a part. The blobs hold
+        arguments, results, checkpoints, and values that tasks have stored.
         """
         for checkpoint in self.checkpoints.values():
             yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
@@ -214,9 +219,9 @@ class JobState:
     def _void(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
-        A segment holds the arguments of consecutive tasks. The tasks of these segments that lie
-        outside [lo, hi) move to `left_segments` and `left_results`, where a replay can still find
-        them.
+        A segment holds the arguments of consecutive tasks, so it may extend beyond [lo, hi). The
+        tasks outside the range move to `left_segments` and `left_results`, where a replay can still
+        find them.
         """
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
@@ -303,8 +308,9 @@ class JobState:
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
-        An event with a `turn` repeats a result that was delivered before its task was cancelled. In
-        that case cancelled tasks are returned too, and their cancellation is removed.
+        If `turn` is not negative, the caller's event repeats a result that the script had already
+        received before the task was cancelled. In that case cancelled tasks are returned too, and
+        their cancellation is removed.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)
@@ -410,8 +416,8 @@ class JobState:
             return
         self.checkpoints[event.loop] = event
         kept, dropped, tallies = RangeSet(event.stages), self.dropped, dict(self.dropped.tallies)
-        # A stage that a task created is kept if the task's stage is kept. The parent has the lower
-        # index, so it has been decided already.
+        # A stage that a task created is kept only if its parent (that task's own stage) is kept. A
+        # parent has a lower index than its children, so the sorted loop handles the parent first.
         for index, stage in sorted(self.stages.items()):
             if index in kept if stage.parent is None else stage.parent[0] in self.stages:
                 continue

@@ -4,13 +4,13 @@ The script runs in a private copy of the job's folders. The peer that runs the s
 copy with the original, the *base snapshot*.
 
 A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
-temporary and its other work is still useful. If it is still over the limit when it ends, as many
-files as fit are kept, and the job fails with an error that counts the others.
+temporary and its other work is still useful. If the job is still over the limit when it ends, as
+many files as fit are kept, and the job fails with an error that says how many were lost.
 
-The job's processes may be running during the search, so its folders are read only through
-`grid.storage.trees`, which follows no symbolic links. The search runs in a thread of the peer. No
-step may hold the GIL for long, even with a million files, or the peer would miss its heartbeats and
-lose the job.
+The job's processes may be running during the search, and could replace a folder with a symbolic
+link. The folders are therefore read only through `grid.storage.trees`, which follows no links. The
+search runs in a thread of the peer. No step may hold the GIL for long, even with a million files.
+Otherwise the peer would miss its heartbeats, and another peer would take the job over.
 """
 
 from __future__ import annotations
@@ -44,11 +44,13 @@ often.
 PAUSE_PER_COUNT: Final = 100
 PAUSE_PER_COUNT_NEAR: Final = 2
 """The pause after counting the files is a multiple of the time that the count took. The factor is
-`PAUSE_PER_COUNT` while the job is far from all limits, and this smaller one when it is near one.
+`PAUSE_PER_COUNT` while the job is far from all limits, and `PAUSE_PER_COUNT_NEAR` when the job is
+near a limit.
 """
 NEAR_SHARE: Final = 0.9
-"""A job is near a limit when its estimate exceeds this share of the limit. The margin is needed
-because the estimate is too low if other programs free disk space.
+"""A job is near a limit when its estimated output exceeds this share of the limit. The estimate
+comes from the drop in the disk's free space, so it is too low if other programs delete files. The
+margin allows for that.
 """
 SORTED_AT_ONCE: Final = 20_000
 """Files are sorted in runs of this length, each of which holds the GIL for about 20 ms."""
@@ -85,8 +87,8 @@ def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -
     """Return the files in `root` that differ from `base_snapshot`, sorted by name.
 
     `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
-    to `tally`. To bound its memory, the returned list omits files that are far beyond the limits,
-    beginning with those in a folder that alone has too many files.
+    to `tally`. To bound memory use, the returned list stops growing at twice the limits on files
+    and names, and takes no more files from one folder than the whole job may have.
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()
@@ -169,8 +171,8 @@ def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Fo
             stat.S_IFDIR,
         ):
             continue
-        # The walk lists a folder's contents right after the folder, so any other name shows that it
-        # is empty.
+        # The walk lists a folder's contents right after the folder. If the next name lies outside
+        # the folder, the folder is therefore empty.
         if maybe_empty is not None and not name.startswith(f"{maybe_empty[0]}/"):
             yield maybe_empty
         maybe_empty = None
@@ -247,8 +249,9 @@ async def warn_of_limits(
             if (passed := estimate.passed()) and not exited.is_set():
                 tell(
                     "output-limit",
-                    f"the job has written more than {passed}, which is the most that comes home. "
-                    "Unless it removes some before it ends, the rest is lost and the job fails. "
+                    f"the job has written more than {passed}, which is the limit on its output. "
+                    "Unless the job deletes some files before it ends, the files over the limit "
+                    "are lost and the job fails. "
                     "Write fewer or smaller files, or write to grid://",
                 )
                 return

@@ -7,12 +7,14 @@ finds them in the *record*, which is the job's log as the earlier leaders left i
 fetches the recorded results, and lets only the other tasks run.
 
 - A recorded task does not run again as long as its result is available. The result must be in the
-  log or in a blob that some peer holds. Every blob that the task stored must still exist too,
-  unless the script has discarded it.
+  log or in a blob (a stored file) that some peer holds. Every blob that the task stored must still
+  exist too, unless the script has discarded it.
 - Results of unordered stages are delivered in their recorded order. That order is abandoned if the
-  script gets stuck because it waits for something else.
-- Helpers may still be running tasks for the old leader. At the start of a replay, unfinished tasks
-  therefore wait for `GRACE_S`, so that those helpers can claim them.
+  script gets stuck because it is waiting for a result that is not next in the order.
+- Other peers (*helpers*) may still be running tasks for the old leader. At the start of a replay,
+  unfinished tasks therefore wait for `GRACE_S`, so that each helper can *claim* its tasks, which
+  means to report that it holds them.
+- A task is *settled* once it has a result, has failed for good, or is cancelled.
 """
 
 from __future__ import annotations
@@ -55,7 +57,9 @@ QUIET_SWEEPS_MAX: Final = 2
 log = logging.getLogger(__name__)
 
 Table = list[tuple[int, int, bytes]]
-"""The segments of a page, each as its number of tasks, its size in bytes and its BLAKE3 hash."""
+"""The segments that the script sends together (a page). Each is described by its number of tasks,
+its size in bytes and its BLAKE3 hash.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,8 +87,8 @@ class Recorded:
     def __init__(self, job_state: JobState) -> None:
         self.matcher = RecordMatcher(job_state)
         self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
-        """True if an earlier run missed a blob that the script had discarded. This replay must then
-        compute such blobs again.
+        """True if an earlier run needed a blob that the script had already discarded. This replay
+        must then compute discarded blobs again.
         """
         self.totals = {index: stage.total for index, stage in job_state.stages.items()}
         self.bare: dict[int, RangeSet] = {}
@@ -141,7 +145,7 @@ class Replayer:
         self._seen = (-1, -1)
         self.stopped = False
         self.frames = 0
-        """The number of frames that the script's process has sent, which serves as a sign of
+        """The number of messages that the script's process has sent. A rising count shows
         progress.
         """
         nursery.start_soon(self._end_grace)
@@ -258,7 +262,7 @@ class Replayer:
     def _record(
         self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
     ) -> None:
-        """Log the segments that differ from the record, with one event for each consecutive run."""
+        """Log the segments that differ from the record. Adjacent segments share one event."""
         offsets = [0]
         for _, size, _ in table:
             offsets.append(offsets[-1] + size)
@@ -339,7 +343,7 @@ class Replayer:
                     )
         # The disk may be full, for example. The tasks then run again, as for a lost result.
         except Exception as error:
-            log.warning("a recorded result can't be had: %s", error)
+            log.warning("a recorded result could not be fetched: %s", error)
         work = self._recalling.pop(number)
         if body is not None:
             self._scheduler.recorded(stage, work.lo, work.hi, skip, body, result.peer)
@@ -375,8 +379,10 @@ class Replayer:
             self.same(number, ())
 
     def same(self, number: int, ranges: Sequence[tuple[int, int]]) -> None:
-        """Take the answer to comparison `number`: the tasks in `ranges` have the recorded
-        arguments.
+        """Handle the answer to comparison `number`.
+
+        The tasks in `ranges` have the same arguments as in the record. The segment's other tasks
+        run again.
         """
         one = self._comparing.pop(number, None)
         if one is None:
@@ -399,10 +405,11 @@ class Replayer:
         cancelled = {stage.index for stage in self._scheduler.ledger.stages if stage.cancelled}
         unused = self._replay.unused(cancelled)
         if unused:
-            what = f"{unused} result{'s' * (unused != 1)} of before were of no use"
+            what = f"{unused} result{'s' * (unused != 1)} from the earlier run could not be used"
             self._recorder.tell(
                 "calls",
-                "the script made other calls when it was run anew after its leader was lost: "
+                "the script made different calls when it was restarted after "
+                "the loss of its leader: "
                 f"{what}",
             )
 
@@ -414,8 +421,8 @@ class Replayer:
         self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
-        """Return the tasks whose recorded results are being fetched or whose arguments are
-        compared.
+        """Return the tasks that are waiting for a recorded result or for a comparison of
+        arguments.
         """
         comparing = [
             TaskRange(one.stage.index, one.first, one.first + one.count)
@@ -453,7 +460,7 @@ class Replayer:
     # ---- waiting ----
 
     def held(self) -> list[TaskRange]:
-        """Return the unsettled tasks that the replay holds back, which must not be taken for
+        """Return the unsettled tasks that the replay holds back. They must not be treated as
         lost.
         """
         return [*self._busy(), *(self._later or ())]
@@ -481,6 +488,8 @@ class Replayer:
         )
         self._seen = seen
         if self._quiet_sweeps >= QUIET_SWEEPS_MAX:
-            log.debug("the driver takes another course than before: results go to it as they come")
+            log.debug(
+                "the script has diverged from its earlier run, so the recorded order is abandoned"
+            )
             for offer in order.give_up():
                 self._scheduler.deliver(*offer)

@@ -2,13 +2,16 @@
 
 Each peer that helps with a job sends the leader regular heartbeats, which list all tasks that the
 peer holds. We say that the peer *claims* these tasks. Because each list is complete, peers can pass
-tasks to each other without asking the leader.
+tasks to each other without asking the leader. Tasks are numbered within their *stage*, such as one
+`map` call.
 
-- A task is queued again when no peer has claimed it in `CLAIM_MISSED_MAX` consecutive sweeps, which
-  are one heartbeat apart. A single miss may only mean that the task is moving between two peers.
-- A peer loses its claims when it disconnects, or when it is silent for `LEASE_HEARTBEATS`.
-- Tasks count as claimed as soon as the leader grants them, so the peer's first heartbeat may be
-  late.
+- Once per heartbeat, the leader looks for unclaimed tasks, which is called a *sweep*. A task is
+  queued again when it was unclaimed in `CLAIM_MISSED_MAX` consecutive sweeps. A single miss may
+  only mean that the task is moving between two peers.
+- A peer loses its claims when it disconnects, or when it is silent for `LEASE_HEARTBEATS`
+  heartbeats.
+- Tasks count as claimed as soon as the leader *grants* (assigns) them to a peer. They are therefore
+  not queued again just because the peer's first heartbeat is late.
 
 This module does no I/O. The caller passes the time, from a clock that keeps running while the
 machine is suspended.
@@ -41,8 +44,8 @@ class ClaimTable:
     def pace(self) -> float:
         """Update and return the interval between heartbeats, which grows with the number of peers.
 
-        The interval never shrinks. Otherwise a peer that had not yet learned of the change would be
-        taken for lost.
+        The interval never shrinks. Otherwise a peer that still used the longer interval would be
+        treated as lost.
         """
         while self.interval_s * limits.CLAIMANTS_MAX < len(self._heard_s) * limits.HEARTBEAT_S:
             self.interval_s *= 2
@@ -79,7 +82,7 @@ class ClaimTable:
             ranges_held = table.setdefault(stage, RangeSet())
             for lo, hi in ranges:
                 if not 0 <= lo < hi <= limits.TASKS_MAX:
-                    raise RefusedError(f"[{lo}, {hi}) is no range of tasks")
+                    raise RefusedError(f"[{lo}, {hi}) is not a valid range of tasks")
                 ranges_held.add(lo, hi)
         self._held[peer] = table
         self._heard_s[peer] = now_s

@@ -7,10 +7,13 @@ each of which holds the pickled arguments of consecutive tasks. The dispatcher q
 for this machine's workers, and other peers (the *helpers*) take some of them from that queue.
 
 - A task is *settled* when it is done, has failed for good, or is cancelled. The `Ledger` ensures
-  that this happens only once, so the stage's owner gets exactly one outcome for each task.
-- All methods are synchronous. When a worker's result has been passed in, it is on the channel to
-  the script before the call returns, unless it has to wait for its turn.
+  that this happens only once, so the stage's *owner* (the process that opened it) gets exactly one
+  outcome for each task.
+- All methods are synchronous. A result is put on the channel to the script before the method that
+  received it returns, unless other results must be delivered first.
 - Arguments that exceed the limit on memory are kept on disk.
+- If the leader dies, its successor runs the script again and answers the calls from the *record*,
+  which is the job's log as earlier leaders left it. This is called a *replay*.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class PeerTally:
     executed: int = 0
     """All runs on this peer, including duplicates and failures."""
     stolen: int = 0
-    """The tasks that this peer took over through grants."""
+    """The tasks that this peer received by asking other peers for work."""
 
 
 class Item(msgspec.Struct):
@@ -76,7 +79,7 @@ class Function(NamedTuple):
 
     same: bytes
     """An identifier that is equal in every run of the script. `digest`, the hash of `body`, can't
-    serve for that, because the pickle may depend on when the script was started.
+    be used as that identifier, because the pickle may depend on when the script was started.
     """
     digest: bytes
     body: Payload
@@ -131,13 +134,13 @@ class HelperHooks:
     speculator: Speculator | None = None
     """Learns how long tasks take, in order to find the late ones."""
     in_transit: Callable[[], list[TaskRange]] = list
-    """Returns the tasks that were granted to helpers which have not yet confirmed the grant."""
+    """Returns the tasks that were sent to a helper which has not yet confirmed receiving them."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
     """Called with the large blobs that a stage's next tasks will read, before these are queued."""
     redeclared: Callable[[int], None] = lambda stage: None
     """Called during a replay when more tasks of a stage have been declared."""
     retired: Callable[[], None] = lambda: None
-    """Called when a checkpoint has retired the stages before it."""
+    """Called when a checkpoint (the script's saved state) has made the earlier stages obsolete."""
     need: NeedHandler = allow_feature
 
 
@@ -179,8 +182,8 @@ class Dispatcher:
 
     def changed(self) -> None:
         """Wake the coroutines that watch the job's progress."""
-        # This runs several times per task, and `unpark_all` takes two microseconds even without
-        # waiters.
+        # We test for waiters first, because this method runs several times per task and
+        # `unpark_all` takes two microseconds even without waiters.
         if self.progress:
             self.progress.unpark_all()
 
@@ -215,8 +218,9 @@ class Dispatcher:
         return stage
 
     def made_by(self, index: int) -> int:
-        """Return the script's own number for the stage or for its topmost ancestor, or -1 if
-        unknown.
+        """Return the number by which the script knows stage `index`, or -1 if the stage is unknown.
+
+        If a task opened the stage, the result is the number of the ancestor that the script opened.
         """
         while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
             index = parent[0]
@@ -270,7 +274,8 @@ class Dispatcher:
             offset += length
         if digests and declare is not None:
             works = declare(stage, lo, _table(pieces, digests), data)
-            # A helper may have sent results before their tasks were declared again.
+            # During a replay, a helper may have sent results before the script declared their tasks
+            # again. Those results can be used from here on.
             self.hooks.redeclared(stage.index)
             parts = [
                 TaskRange(stage.index, *part)
@@ -280,8 +285,9 @@ class Dispatcher:
             self.runner.push(parts, head=stage.parent is not None)
         else:
             self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
-            # The tasks were queued first, so that a worker starts at once. Its result can't
-            # overtake the event below, because it is handled only after this call returns.
+            # The tasks are queued before they are logged, so that a worker starts at once. The
+            # worker's result can't enter the log first, because it is handled only after this call
+            # returns.
             if digests:
                 self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
             elif self.recorder.keeps and isinstance(body, FileSlice):
@@ -309,7 +315,8 @@ class Dispatcher:
         stage = self.ledger.stage(work.stage)
         if not 0 <= work.lo < work.hi <= stage.declared:
             raise RefusedError(
-                f"stage {work.stage} has {stage.declared} tasks, not [{work.lo}, {work.hi})"
+                f"the task range [{work.lo}, {work.hi}) is out of bounds: "
+                f"stage {work.stage} has {stage.declared} tasks"
             )
         parts = [TaskRange(work.stage, *part) for part in stage.settled.gaps(work.lo, work.hi)]
         self.runner.push(parts, head=True)
@@ -327,11 +334,14 @@ class Dispatcher:
         held = known.held[segment.first] if segment is not None else None
         if segment is None or held is None or not (held.digest or self.recorder.keeps):
             return
-        # The recorder hashes large segments in the background, and has not finished this one.
+        # The recorder hashes large segments in the background. If it has not finished this segment
+        # yet, we compute the hash here.
         if not held.digest and held.body is not None:
             held.digest = payloads.hash_of(held.body)
         if segment_name(segment.first, held.digest) != name:
-            raise RefusedError(f"task {task} of stage {index} has other arguments in this epoch")
+            raise RefusedError(
+                f"task {task} of stage {index} was run with other arguments than the current ones"
+            )
 
     def complete(
         self,
@@ -384,8 +394,8 @@ class Dispatcher:
     def _deliver(
         self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload
     ) -> None:
-        """Give results to the stage's owner. Its next calls will enter the log after these
-        results.
+        """Give results to the stage's owner. Any calls that the owner makes in response will enter
+        the log after these results.
         """
         for a, b in new:
             self._owners[stage.index].settle(stage, a, b, Item(body, a - first))
@@ -477,8 +487,9 @@ class Dispatcher:
         self.changed()
 
     def _settled(self, stage: StageState, lo: int, hi: int, by: PeerId | None = None) -> None:
-        """Free the claims and arguments of settled tasks. `by` is the peer that ran them, if
-        any.
+        """Free the arguments of settled tasks, and stop tracking which helpers hold these tasks.
+
+        `by` is the peer that ran the tasks, if any.
         """
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)

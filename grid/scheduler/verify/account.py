@@ -1,10 +1,13 @@
 """Records the findings of `--verify` in the job's log, and reports them to the user.
 
+`--verify` runs tasks on several peers and compares the results. A peer that is proven to have
+returned a wrong result is a *liar*. It is *quarantined*, which means that it gets no more tasks.
+
 If the job's leader dies, another peer continues from the log. That peer needs to know which peers
 are trusted, and on which peers the job has relied. Before a result enters the log, the account
-therefore logs the group of peers that vouched for it. When any leader later catches a liar, it can
-tell whether the script has used a result that only liars vouched for. In that case it fails the
-job.
+therefore logs the group of peers that vouched for the result. When any leader later catches a liar,
+it can tell whether the script has used a result that only liars vouched for. In that case the
+leader fails the job.
 """
 
 from __future__ import annotations
@@ -30,12 +33,13 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 number.
 """
 GROUPS_MAX: Final = 4096
-"""The maximum number of groups of vouching peers that are recorded in full. A further group is
-recorded as its first peer alone, which can only make the job fail sooner.
+"""The maximum number of groups of vouching peers that are recorded in full. For any further group,
+only its first peer is recorded. That is safe, because the job then fails as soon as that one peer
+is caught lying, instead of the whole group.
 """
 TOLD_MAX: Final = 20
-"""One leader writes at most this many notices about functions, of which a script may have
-thousands.
+"""The maximum number of notices about functions that one leader writes. The limit is needed because
+a script may have thousands of functions.
 """
 
 
@@ -80,7 +84,7 @@ class Account:
                 others = self._names(dict.fromkeys(vote.peer for vote, _ in ruling.dissent))
                 leader = f"{self._names(witnesses)}, which runs the script,"
                 self.fail(
-                    f"{leader} has another result for task {task} of {function} "
+                    f"{leader} got a different result for task {task} of {function} "
                     f"than {others}: check these machines"
                 )
                 return False
@@ -94,7 +98,7 @@ class Account:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
                     what = f"{liar} returned a wrong result for task {task} of {function}"
-                    text = f"{what}, as {self._names(witnesses)} have shown; it is quarantined"
+                    text = f"{what}, as {self._names(witnesses)} have shown; {liar} is quarantined"
                     self._recorder.tell(f"verify liar {vote.peer.hex()}", text)
                 elif not vote.failed and vote.peer not in self.trust.quarantined:
                     self._differs(function, task, vote.peer, cause, witnesses, ruling.basis)
@@ -120,10 +124,10 @@ class Account:
         used: Sequence[PeerId],
         basis: Basis,
     ) -> None:
-        """Report that `peer` disagrees with the peers in `used`, although it is no proven liar.
+        """Report that `peer` disagrees with the peers in `used`, although it is not a proven liar.
 
-        The job fails if the difference is doubtful and unchecked results of `peer` were already
-        used.
+        The job fails if no convincing honest cause was found (`cause` is in `DOUBTS`) and the job
+        has already used unchecked results of `peer`.
         """
         if basis is Basis.VARIES and cause not in DOUBTS:
             self.tell(
@@ -132,19 +136,22 @@ class Account:
             )
             return
         what = (
-            f"{self._names([peer])} has another result for task {task} of {function} "
+            f"{self._names([peer])} got a different result for task {task} of {function} "
             f"than {self._names(used)}"
         )
-        why = f"which may be honest: {cause}" if cause else "for no reason that can be seen"
+        why = f"which may have an honest cause: {cause}" if cause else "for no apparent reason"
         if cause in DOUBTS and (peer,) in self._relied:
-            again = "To check all, submit it again with --verify spot:100%"
+            again = "To check all results, submit the job again with --verify spot:100%"
             self.fail(
                 f"the job's output may be wrong: {what}, {why}. "
-                f"Earlier ones were used unchecked. {again}"
+                f"Earlier results from that machine were used unchecked. {again}"
             )
             return
-        before = "; some earlier ones were used unchecked" * ((peer,) in self._relied)
-        text = f"{what}, {why}. It isn't used, and the next ones are all checked{before}"
+        before = "; some of its earlier results were used unchecked" * ((peer,) in self._relied)
+        text = (
+            f"{what}, {why}. The differing result isn't used, "
+            f"and that machine's next results are all checked{before}"
+        )
         self._recorder.tell(f"verify differs {peer.hex()} {cause} {bool(before)}", text)
 
     def tell(self, key: str, text: str, always: bool = False) -> None:
@@ -170,9 +177,11 @@ class Account:
         if liars and (group := next(filter(liars.issuperset, self._relied), None)):
             what = (
                 f"the job's output may be wrong: it has used results of {self._names(group)}, "
-                "since caught at a wrong one"
+                "which later returned a wrong result"
             )
-            self.fail(f"{what}. Submit it again; to keep a machine out for good: grid revoke NAME")
+            self.fail(
+                f"{what}. Submit the job again; to keep a machine out for good: grid revoke NAME"
+            )
 
     def describe(self) -> dict[str, Any]:
         """Return the "verify" object of `grid show --json`, except for its key "mode"."""

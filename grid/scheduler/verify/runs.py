@@ -2,7 +2,8 @@
 
 Each run of a task becomes a vote for the hash of its result. Once a task is decided, the winning
 vote becomes a result for the scheduler again. The job's leader computes each hash itself, from the
-very bytes that it will deliver to the script, and a helper's signature has to match those hashes.
+very bytes that it will deliver to the script. The peer that ran the tasks has signed its own hashes
+in a *receipt*, and those must match the leader's.
 
 The only I/O in this module is reading results that are stored in files.
 """
@@ -40,8 +41,10 @@ class Run(NamedTuple):
 
 
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
-    """Return the vote for a successful run, with the flags that the worker has set in the
-    result.
+    """Return the vote for a successful run.
+
+    The worker has set flags in the result that say which machine-dependent inputs the task used,
+    such as the clock. These flags are copied into the vote.
     """
     flags = result_hashes.flags_of(run.body)
     return Vote(
@@ -68,9 +71,9 @@ def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception:
 
 
 def explain(right: Vote, other: Vote) -> str:
-    """Return an honest cause for the difference between two results, or "" if none is found.
+    """Return an innocent explanation for why two results differ, or "" if none is found.
 
-    Results that are too large are not read. `differences.explain` examines the others.
+    Results that are too large are not read. `differences.explain` examines all other results.
     """
     if right.failed or other.failed:
         return ""

@@ -23,15 +23,16 @@ class Trust(msgspec.Struct, array_like=True):
     """
 
     streaks: dict[PeerId, int] = {}
-    """The number of valid results in a row of each peer, capped at the mode's probation. A doubtful
-    result sets it so low that the peer needs `TRUST_RESULTS` valid ones to be trusted again.
+    """The number of consecutive valid results of each peer, capped at the mode's probation. If a
+    peer's result differs without a convincing cause, its count is lowered so that the peer needs
+    `TRUST_RESULTS` more valid results to be trusted again.
     """
     watched: dict[int, list[PeerId]] = {}
-    """The peers whose results have differed for an honest reason, by stage. All their further
-    results in that stage are checked.
+    """The peers whose results have differed for an honest reason, by stage (the tasks of one `map`
+    or one submitted function). All further results of these peers in that stage are checked.
     """
     quarantined: list[PeerId] = []
-    """The peers that were caught lying. They get no more tasks, and their votes don't count."""
+    """The peers that were caught lying. They get no more tasks, and their results don't count."""
 
     def trusts(self, peer: PeerId, stage: int, mode: Mode) -> bool:
         """Return True if it is enough to check a sample of the peer's results in this stage."""
@@ -40,8 +41,9 @@ class Trust(msgspec.Struct, array_like=True):
         )
 
     def learn(self, stage: int, ruling: Ruling, mode: Mode) -> list[PeerId]:
-        """Update the peers' standing after the ruling on a task. Return the newly quarantined
-        peers.
+        """Update the peers' standing from `ruling`, the outcome of comparing one task's results.
+
+        Return the newly quarantined peers.
         """
         for vote in ruling.witnesses if ruling.basis is Basis.AGREED else ():
             if not vote.failed:

@@ -2,7 +2,10 @@
 
 The verifier runs on the job's leader. It turns each reported result or failure into a vote, and
 gives the vote to the `Validator`, which decides whether the task must run again on another machine.
-The verifier passes a result on to the scheduler only when the validator has accepted it.
+The verifier passes a result on to the scheduler only when the validator has accepted it. The votes
+on an undecided task form its *ballot*. A peer that is caught lying is *quarantined*: it gets no
+more tasks, and its votes don't count. A *stage* is the set of tasks of one `map` or one submitted
+function, and a *helper* is a peer other than the leader that runs tasks.
 
 Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*,
 which are the leader and the machines of the job's owner. This applies to:
@@ -55,13 +58,13 @@ class Members:
     """The owner of the job."""
     chain_of: Callable[[PeerId], Chain]
     """Returns the certificate chain of this peer or of a connected peer. The chain is empty if the
-    peer is not connected, or if its inviters are unknown.
+    peer is not connected, or if it is unknown who invited the peer to the grid.
     """
     is_barred: Callable[[PeerId], bool]
     """Returns True if a peer is quarantined from all jobs of this job's owner."""
     accuse: Callable[[int, tuple[Signed, Signed, Signed]], None]
-    """Publishes the evidence that a peer lied about a task. The evidence consists of the liar's
-    signed receipt and the receipts of two witnesses.
+    """Publishes the evidence that a peer lied about a task. The evidence consists of three receipts
+    (signed lists of result hashes): the liar's, and those of two peers that contradict it.
     """
     names: Callable[[Iterable[PeerId]], str]
     """Returns the names of machines as a phrase for the user."""
@@ -83,9 +86,10 @@ class Verifier:
         scheduler = context.scheduler
         self.account = account
         self.nesting: set[int] = set()
-        """The stages whose tasks make calls themselves. Only own machines may run them, for two
-        reasons. Two runs of such a task would open different stages. And a helper could use a call
-        to run any code on the machines that check it.
+        """The stages whose tasks make calls themselves. Only own machines may run these tasks, for
+        two reasons. First, two runs of such a task would each open their own stage, so they can't
+        be compared. Second, a helper could use a call to run any code on the machines that check
+        the helper.
         """
         self._on_change = on_change
         self._began_s = trio.current_time()
@@ -99,7 +103,9 @@ class Verifier:
         self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._known: dict[PeerId, bytes] = {}
-        """The owner that each peer counts as. It is remembered even after the peer disconnects."""
+        """The owner under which each peer's votes are counted (see `owners.py`). An entry stays
+        even after the peer disconnects.
+        """
 
     # ---- who may run what ----
 
@@ -151,8 +157,9 @@ class Verifier:
         task_s = self._speculator.typical_s(stage.index)
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
         queued = scheduler.runner.queue.count(stage.index) > 0
-        # Helpers report the durations, and a liar could report a huge one to delay its checks. No
-        # task can have taken longer than this verifier has existed.
+        # Helpers report the durations, and a liar could report a huge duration to delay its checks.
+        # No task can have taken longer than this verifier has existed, so the duration is capped at
+        # that time.
         return Conditions(able, min(task_s, now_s - self._began_s), now_s, queued)
 
     # ---- runs ----
@@ -249,7 +256,7 @@ class Verifier:
         known = self._scheduler.runner.store.stages[work.stage]
         segment = known.segments.at(task)
         if segment is None or not segment.first <= work.lo < work.hi <= segment.end:
-            raise RefusedError("results of several segments under one receipt")
+            raise RefusedError("one receipt covers results from several segments")
         held = known.held[segment.first]
         held.digest = held.digest or payloads.hash_of(held.body or b"")
         return segment_name(segment.first, held.digest)
@@ -264,7 +271,7 @@ class Verifier:
         try:
             verify(proof.key, RECEIPT_DOMAIN, proof.payload, proof.signature)
         except BadSignature:
-            raise RefusedError("results that are not those of their receipt") from None
+            raise RefusedError("the results do not match the signature on their receipt") from None
         return proof
 
     def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
@@ -310,7 +317,8 @@ class Verifier:
             return
         for batch in runs.batches(decisions):
             scheduler.runner.queue.remove(stage.index, batch.lo, batch.hi)
-            # `_take` has counted these runs already, and `complete` will count them again.
+            # `_take` has counted these runs already, and `complete` will count them again, so we
+            # subtract them once.
             scheduler.tallies[batch.peer].executed -= batch.hi - batch.lo
             place = stage.index, stage.function, batch.lo, batch.hi, batch.lo
             scheduler.complete(batch.peer, *place, batch.body, batch.elapsed_us)

@@ -32,7 +32,9 @@ CHECKSUM_BYTES = 8
 KEPT_BYTES_MAX = 32 << 20
 """The most memory that cached checksums may take. This is enough for a terabyte of blobs."""
 KEPT_BLOBS_MAX = 1 << 16
-"""The largest number of blobs whose checksums are cached. The table itself then takes 15 MB."""
+"""The largest number of blobs whose checksums are cached. At this size, the cache's dictionary
+takes 15 MB in addition to the checksums.
+"""
 
 
 class CheckedReads:
@@ -55,7 +57,9 @@ class CheckedReads:
         if size is None:
             raise BlobMissing(blob.hex())
         if offset < 0 or not 0 < length <= min(CHUNK_BYTES, size - offset):
-            raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
+            raise ValueError(
+                f"[{offset}, {offset + length}) is out of bounds for a blob of {size} bytes"
+            )
         if size <= SMALL_BYTES_MAX and (data := self._store.read_now(blob)) is not None:
             return data[offset : offset + length]
         checksums = await self._checksums_of(blob, size)

@@ -1,4 +1,4 @@
-"""Counts the disk space that the blob store uses, and keeps it within the store's quota.
+"""Keeps the blob store, a peer's cache of files named by their hashes, within its disk quota.
 
 The store reserves space before it writes a file. If the quota would be exceeded, `Room` first has
 the store delete data that is not needed. A reservation never raises `used_bytes` above

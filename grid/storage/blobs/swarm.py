@@ -36,36 +36,38 @@ from grid.storage.blobs.blob import BLOB_ID_BYTES, BlobId, chunk_span
 from grid.storage.blobs.writer import Writer
 
 SOURCES_AT_ONCE = 6
-"""The number of holders that are used at the start. More rarely make a download faster, so further
-holders are kept in reserve.
+"""The number of holders that are used at the start. Using more holders rarely speeds up a download,
+so the others are kept in reserve.
 """
 OTHERS_MAX = 8
 """The largest number of partial sources that a download uses."""
 CHUNKS_PER_SOURCE = 4
-"""The largest number of outstanding requests to one source. It covers a round trip of 30 ms at 1
-Gbit/s. A new source gets one request until it has answered.
+"""The largest number of outstanding requests to one source. This many keep a 1 Gbit/s link busy at
+a round-trip time of 30 ms. A new source gets only one request until it has answered.
 """
 SLOW_S = 0.25
-"""The time per chunk above which a source gets only two requests at once. Two keep such a slow link
-busy. Further requests would only fix the choice of chunks early, before we learn which chunks
-partial sources have.
+"""A source that takes longer than this per chunk gets only two requests at once, which are enough
+to keep such a slow link busy. More requests would commit us to chunks that a partial source might
+soon be able to supply.
 """
 OVERDUE_S = 1.0
 """The shortest time after which a request is overdue, so that an idle source may be asked for the
-same chunk. A holder that has had no request for a rare chunk for this time may also be asked for
-chunks that partial sources have.
+same chunk.
+
+The same timeout applies to holders. At first they are asked only for rare chunks, which no partial
+source has. If no rare chunk has been requested for this long, they are asked for other chunks too.
 """
 OVERDUE_CHUNKS = 4
-"""The multiple of the typical time per chunk that replaces OVERDUE_S on slow links, where it is
-longer.
+"""On slow links, a request is overdue after this multiple of the typical time per chunk, if that is
+longer than OVERDUE_S.
 """
 POLL_S = 0.5
 """The interval at which sources are asked which chunks they have and which peers are downloading. A
 download that finishes sooner uses only holders.
 """
 POLL_S_PER_CHUNK = 1e-5
-"""The time that is added to POLL_S for each chunk of the blob. Answers about very large blobs are
-long, and processing one takes about a hundredth of the added time.
+"""The time that is added to POLL_S for each chunk of the blob. Very large blobs are polled less
+often because the answers are long. Processing an answer takes about 1% of the added time.
 """
 CANDIDATES = 16
 """The number of a partial source's chunks that are compared in order to pick the rarest."""
@@ -76,7 +78,9 @@ It limits the search to about a millisecond.
 FAILURES_MAX = 3
 """The number of consecutive failures after which a source is dropped from the download."""
 PAUSE_S = 0.2
-"""The pause before a failed source is asked again, for each of its consecutive failures."""
+"""The pause before a failed source is asked again. It is multiplied by the number of the source's
+consecutive failures.
+"""
 
 Ask = Callable[["Source", bytes, int, int], Awaitable[bytes | None]]
 Look = Callable[[PeerId], Awaitable[Chunks]]
@@ -105,8 +109,8 @@ class Source:
         """The reason why the source was dropped from this download, or "" if it was not."""
         self.doubt = ""
         """The reason why the source is suspended, or "" if it is not. A source is suspended when
-        one of its chunks contradicts the current list of chunk hashes, which may itself turn out to
-        be false.
+        one of its chunks contradicts the current list of chunk hashes. It is not dropped, because
+        that list may turn out to be the false one.
         """
 
     @property
@@ -391,7 +395,7 @@ class Swarm:
             source.at_once = CHUNKS_PER_SOURCE if took_s < SLOW_S else 2
             self._chunk_s += (took_s - self._chunk_s) / CHUNKS_PER_SOURCE
             if not await self._writer.write(index, data, self._hashes[at : at + BLOB_ID_BYTES]):
-                source.doubt = f"sent other bytes than those of chunk {index}"
+                source.doubt = f"sent data that does not match the hash of chunk {index}"
 
     def _finish_request(self, index: int, ask: _Ask) -> None:
         """Clean up after a request has ended, and wake the idle tasks.

@@ -1,9 +1,9 @@
 """The code that runs inside a job's processes, next to the user's own code.
 
 A job has one driver process, which runs its script, and worker processes, which run its tasks. The
-daemon (the peer) starts a zygote for each job, and the zygote forks both kinds. These processes use
-the job's Python environment, so this code needs no third-party packages except msgspec and
-cloudpickle.
+daemon (the peer) starts one fork server for each job, called the zygote, which forks the driver
+and the workers. These processes use the job's Python environment, so this code must not need any
+third-party packages except msgspec and cloudpickle.
 
 Starting a process:
 

@@ -26,7 +26,9 @@ from grid.platform import memory
 from grid.worker.child import threads
 
 SEGMENTS_KEPT: Final = 2
-"""The number of partly used segments to cache. The next bundle often continues one of them."""
+"""The number of partly used segments to cache. The next bundle often needs the remaining arguments
+of such a segment.
+"""
 _USED: Final = object()
 
 
@@ -52,8 +54,8 @@ class Loader:
         self.pickled: dict[int, Any] = {}
         """The functions that have arrived but have not been unpickled yet, by number."""
         self.forked = False
-        """True if this process has forked during the bundle. The fork may still map shared
-        memory.
+        """True if this process has forked during the bundle. The forked child may still have the
+        bundle's shared memory mapped.
         """
         self._functions: dict[int, LoadedFunction] = {}
         self._entered: States | None = {}
@@ -91,8 +93,8 @@ class Loader:
     def _enter(self, states: States, count: int) -> None:
         """Apply a function's settings and a limit of `count` threads, unless they already apply."""
         if states is not self._entered or count != self._threads:
-            # If the next lines fail halfway, this makes the next function apply all its settings
-            # again.
+            # The next lines may fail halfway. Setting `_entered` to None first ensures that the
+            # next function then applies all its settings again.
             self._entered = None
             process_state.enter(states)
             if count:
@@ -115,7 +117,8 @@ class Loader:
         items = segment.items
         if len(items) > hi - lo:
             part = items[lo:hi]
-            # Use each argument only once, because a task may modify it. This also frees its memory.
+            # A task may modify its argument, so a cached argument must not be used twice. Replacing
+            # it with a marker also frees its memory.
             if isinstance(items, list):
                 items[lo:hi] = [_USED] * (hi - lo)
             items = part
@@ -124,8 +127,10 @@ class Loader:
         return refs.bind(segment, function), items
 
     def _known(self, run: wire.Run, body: Any, lo: int, hi: int) -> serialize.Segment | None:
-        """Return the bundle's cached segment, if there is one in which these arguments are
-        unused.
+        """Return the bundle's segment from the cache.
+
+        Return None if the segment is not cached, or if any of its arguments [lo, hi) was already
+        used.
         """
         for other, data, segment in self._segments:
             if (
@@ -159,8 +164,9 @@ class Loader:
         return view
 
     def unmap(self) -> bool:
-        """Unmap the bundle's shared memory. Return False if a task or a fork may still be using
-        it.
+        """Unmap the bundle's shared memory.
+
+        Return False if a task or a forked child may still be using the memory.
         """
         mapping, self._mapped = self._mapped, None
         try:

@@ -37,10 +37,10 @@ _NAMES: Final = {
     NUMERIC: "sin cos tan tanh exp log",
 }
 SOURCES: Final = {name: flag for flag, names in _NAMES.items() for name in names.split()}
-"""The flag for each function whose result can vary, keyed by the function's name without its
-module.
+"""Maps the name of each function whose result can vary to the flag for that kind of input.
 
-A false match does little harm. At worst, a dishonest machine escapes being quarantined.
+Names are compared without their modules, so an unrelated function can match. That does little harm:
+at worst, a dishonest machine is excused instead of being excluded from the job.
 """
 IGNORED_PACKAGES: Final = frozenset(
     {
@@ -87,8 +87,8 @@ class Probe:
     def __init__(self, call: Callable[[Any], Any], common: Iterable[str] = ()) -> None:
         self.reads = 0
         self._call = call
-        # This holds the globals of each user function that was called, and their state at that
-        # time.
+        # For each user function that was called, this holds the function's globals and their
+        # fingerprint (see `_state`) at the first call.
         self._globals: dict[CodeType, tuple[dict[str, Any], object]] = {}
         self._common = tuple(os.path.join(folder, "") for folder in (*common, *sys.path) if folder)
         # An audit hook can't be removed, so all probes share one.
@@ -118,7 +118,10 @@ class Probe:
             probe._see_path(arguments[0])
 
     def _see_path(self, path: object) -> None:
-        """Set the LOCAL flag for an absolute path outside the folders that all machines share."""
+        """Set the LOCAL flag if `path` is absolute and lies outside the `common` folders.
+
+        The flag means that the task depends on this machine's own files or settings.
+        """
         if isinstance(path, str | bytes | PurePath):
             text = os.fsdecode(path)
             if (
@@ -133,7 +136,8 @@ class Probe:
         code = frame.f_code
         if name in _TAKE_PATHS and code.co_argcount:
             self._see_path(frame.f_locals.get(code.co_varnames[0]))
-        # A profile function can't see a C function's arguments, so read them from our wrapper.
+        # A profile function can't see the arguments of a C function such as `os.stat`. We read them
+        # from the frame of the Python wrapper that `grid.api.patches` puts around it.
         elif name == FORWARDER_NAME and frame.f_locals["function"] == os.stat:
             self._see_path(next(iter(frame.f_locals["args"]), None))
         elif name == "__getitem__" and frame.f_globals is vars(os):
@@ -171,8 +175,8 @@ def _is_ignored(frame: FrameType) -> bool:
 def _state(code: CodeType, names: dict[str, Any]) -> object:
     """Return a fingerprint of the globals that a function uses.
 
-    It changes if the function rebinds a global or resizes a container. Such changes persist in the
-    worker, so they can make a later task's result depend on the machine.
+    The fingerprint changes if the function rebinds a global or resizes a container. Such changes
+    persist in the worker, so a later task's result can depend on which tasks ran there before.
     """
     return [
         (id(value), isinstance(value, list | dict | set) and len(value))

@@ -53,9 +53,13 @@ LOADED: Final = {
 and each value holds its variable and the possible names of its setter function.
 """
 LOADERS: Final = ("numpy", "torch")
-"""The Python modules that load those libraries. If none is imported, the search is skipped."""
+"""The Python modules that load the libraries in `LOADED`. If none of these modules is imported, we
+skip the search for loaded libraries.
+"""
 MODULES: Final = {"numexpr": "NUMEXPR_NUM_THREADS", "numba": "NUMBA_NUM_THREADS"}
-"""The Python modules that read `os.environ`, and so need a call of their `set_num_threads`."""
+"""The Python modules that read their limit from `os.environ`, which `putenv` doesn't update. They
+are limited by calling their `set_num_threads` instead.
+"""
 
 _putenv: Final[Callable[[str, str], None]] = os.putenv
 _unsetenv: Final[Callable[[str], None]] = os.unsetenv

@@ -39,12 +39,12 @@ class Child(ChildChannel):
         self.used_bytes = 0
         """The process's memory at the last measurement."""
         self.reused = False
-        """True if the process has received several tasks, so earlier ones may have leaked
-        memory.
+        """True if the process has received several tasks. Its memory use may then include leaks
+        from earlier tasks.
         """
         self.shared_bytes = 0
-        """The size of the driver's shared memory that it maps, which doesn't count against its
-        limit.
+        """The number of bytes of the driver's shared memory that this process has mapped. These
+        bytes don't count against the process's memory limit.
         """
         self._kill: Callable[[], None] = lambda: None
 
@@ -53,12 +53,11 @@ class Child(ChildChannel):
         return 0 if self.exited.is_set() else resources.tree_bytes(self.pid)
 
     def limit_memory(self, size: int) -> None:
-        """Limit the process's next tasks to `size` bytes, or restore the default limit if `size` is
-        0.
+        """Limit the process's next tasks to `size` bytes. A `size` of 0 restores the default limit.
 
-        The pool enforces the limit by measuring the process and its descendants. The process also
-        asks the kernel to refuse allocations above `size`, or above the default limit plus a
-        margin.
+        The pool enforces the limit by measuring the process and its descendants. In addition, the
+        process asks the kernel to refuse allocations above `size`. If `size` is 0, the kernel's
+        limit is the default limit plus a margin.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
         default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0
@@ -70,8 +69,9 @@ class Child(ChildChannel):
         return 0 < self.memory_bytes_max < size - self.shared_bytes
 
     def kill(self, reason: str = "killed") -> None:
-        """Send SIGKILL to the process and its group, without waiting. `why` keeps the first
-        reason.
+        """Send SIGKILL to the process and its group, without waiting.
+
+        `reason` is stored in `why`, unless an earlier call has already stored a reason.
         """
         if not self.exited.is_set():
             self.why = self.why or reason

@@ -23,7 +23,7 @@ from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work"
 """The subfolders of a job's folder to which the job can write. The daemon must not trust their
-contents, nor those of `private`, which holds the job's /tmp and home folder.
+contents. The same holds for the subfolder `private`, which has the job's /tmp and home folder.
 """
 
 
@@ -43,7 +43,11 @@ def libraries() -> dict[str, Path]:
 
 
 def _linked_libraries() -> list[Path]:
-    """Return the libraries' real folders. Some installers only link their files to a cache."""
+    """Return the folders in which the libraries' files really are.
+
+    Some installers fill a package's folder with symbolic links to their cache, so the sandbox must
+    contain the links' targets too.
+    """
     return [(folder / "__init__.py").resolve().parent for folder in libraries().values()]
 
 
@@ -63,8 +67,9 @@ class SandboxSpec:
     gpu: bool = False
     limits: Limits | None = None
     inodes: tuple[tuple[int, int], ...] = ()
-    """The identities of the mounted files (see `Sandbox.inodes`). If one of them is replaced, older
-    sandboxes stop comparing equal to new ones.
+    """The identities of the mounted files (see `Sandbox.inodes`). If such a file is replaced, a
+    sandbox that was started earlier still shows the old file. This field makes that sandbox's spec
+    differ from new specs, so that it is not reused.
     """
 
     def command(
@@ -77,11 +82,13 @@ class SandboxSpec:
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:
             folder.mkdir(parents=True, exist_ok=True)
-        # Scripts rename temporary files into their working folder, so both must be on one mount.
+        # Scripts rename temporary files into their working folder, and a rename can't cross mounts.
+        # The temporary folder therefore lies inside the working folder's mount.
         temporary = self.folder / "work" / ".tmp"
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
-        # An explicit path comes from a process of this machine's own user, so it is trusted.
+        # `environment.path` is an explicit import path. Only a process of this machine's own user
+        # can supply one, so we trust the folders in it.
         if environment.path:
             programs = [environment.python]
             imported = [
@@ -90,8 +97,9 @@ class SandboxSpec:
                 *visible.libraries(environment.library_path),
             ]
         else:
-            # Untrusted packages have filled this environment. The interpreter's link is the only
-            # link in it that is safe to follow.
+            # Untrusted packages were installed into this environment, and may have added symbolic
+            # links to private files. The only link that is safe to follow is the one to the
+            # interpreter.
             python = environment.python
             programs = [
                 os.path.join(os.path.dirname(python), os.readlink(python))

@@ -4,8 +4,8 @@ A fork server is the process from which a job's workers are forked. Starting one
 sandbox and importing modules, so the daemon keeps one spare server for each kind of sandbox.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
-future job will use, and a job gets a spare only if the spare's sandbox is the same as a new one
-would be.
+future job will use. A job gets a spare only if the spare's sandbox has exactly the settings that
+the job needs.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ PAUSE_S: Final = 2.0, 10.0
 """The range of the random delay between a job's start and the start of a replacement spare.
 
 A spare's imports take 0.1 s of processor time, which the job's first workers need more urgently.
-The delay is random so that daemons on one machine don't all start their spares together. It ends
-early if a job ends.
+The delay is random so that daemons on one machine don't all start their spares together. If a job
+ends, the delay is cut short.
 """
 
 

@@ -40,7 +40,8 @@ FORBIDDEN: Final = {
     "quotactl_fd": (443, 443), "modify_ldt": (154, None), "uselib": (134, None),
 }
 ABSENT: Final = {
-    # A filter can't inspect these calls, because their arguments are in memory.
+    # These calls fail with ENOSYS, as if the kernel lacked them. The first three pass their
+    # arguments in memory, where a filter can't inspect them.
     "clone3": (435, 435), "openat2": (437, 437), "io_uring_setup": (425, 425),
     # These calls allocate memory that the daemon can't measure.
     "shmget": (29, 194), "semget": (64, 190), "msgget": (68, 186), "memfd_secret": (447, 447),
@@ -110,29 +111,34 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
         "mknod": 1,
         "mknodat": 2,
     }.items():
-        # Copying a group's folder sets the setgid bit, and must not fail. A filter can't tell
-        # folders from files, so such a chmod is silently skipped.
+        # Copying a folder that has the setgid bit also sets that bit on the copy, and such a copy
+        # must not fail. A filter can't tell folders from files, so it can't allow the chmod just
+        # for folders. Instead, the call reports success without doing anything.
         if shares and "chmod" in name:
             wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
             yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
         yield name, errno.EPERM, [_If(mode, _ANY_BIT, bits)]
     for request in (*_TERMINAL_INPUT, *_PREALLOCATE):
         yield "ioctl", errno.EPERM, [_If(1, _EQUAL, request)]
-    # A lease on a file would block the daemon when it opens that file.
+    # File leases (F_SETLEASE) are refused, because a lease would block the daemon when it opens
+    # that file.
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
     # fallocate could fill the disk between two measurements.
     yield "fallocate", errno.EOPNOTSUPP, []
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
-    # The daemon inspects one thread per process, so all threads must share their descriptors.
+    # The daemon lists the open files of only one thread per process. The next two rules therefore
+    # stop a thread from getting a descriptor table of its own.
     yield (
         "clone",
         errno.EPERM,
         [_If(0, _ANY_BIT, _CLONE_THREAD), _If(0, _ANY_BIT, _CLONE_FILES, holds=False)],
     )
     yield "close_range", errno.EINVAL, [_If(2, _ANY_BIT, _CLOSE_RANGE_UNSHARE)]
-    # Closing a socket with SO_LINGER can block, and a job could send such a socket to the daemon.
+    # Closing a socket with SO_LINGER can block. A job could send such a socket to the daemon and so
+    # stall it. Setting the option is therefore ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
-    # The daemon assumes the default buffer size for a socket that it can't inspect.
+    # When the daemon can't inspect a socket, it charges the job for the default buffer size.
+    # Requests for another size are therefore ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
     # A process that is not dumpable hides its open files from the daemon.
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]

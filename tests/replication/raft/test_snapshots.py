@@ -196,7 +196,7 @@ def test_snapshot_overtaken_by_the_next() -> None:
     cluster.tick(1)
     for _ in range(2):
         cluster.deliver()
-    # the snapshot of entry 3; its answer gets lost
+    # the snapshot at entry 3; its answer gets lost
     cluster.deliver(lambda packet: packet.to == node(3))
     cluster.drop()
     cluster.propose(1, b"y", b"z")
@@ -282,7 +282,7 @@ def test_journal_rewritten_is_the_same_journal() -> None:
         ((HardState(3), HardState(2)), "term 3 to 2"),
         ((HardState(3, node(1)), HardState(3, node(2))), "second vote in term 3"),
         ((Snapshot(1, 1, THREE), Appended((Entry(3, 1),))), "gap before entry 3"),
-        ((Snapshot(4, 1, THREE), Snapshot(3, 1, THREE)), "snapshot of entry 3"),
+        ((Snapshot(4, 1, THREE), Snapshot(3, 1, THREE)), "snapshot at entry 3"),
         ((Snapshot(4, 1, THREE), Appended((Entry(4, 1),))), "gap"),
     ],
 )
