@@ -68,8 +68,9 @@ def _reader(
 
 
 def _parts(kind: Any) -> list[Any]:
-    """Return the types within a type. For example, `list[str] | None` gives list[str], None,
-    str.
+    """Return the types that are nested in a type annotation.
+
+    For example, `list[str] | None` gives `list[str]`, `None` and `str`.
     """
     parts = list(typing.get_args(kind))
     return parts + [inner for part in parts for inner in typing.get_args(part)]

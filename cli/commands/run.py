@@ -52,7 +52,8 @@ def run(
 
 
 def python_for(script: Path, texts: list[str]) -> str:
-    """Return the path of an interpreter that has the script's packages and those in `texts`.
+    """Return the path of an interpreter that has the script's declared packages and the further
+    requirements in `texts`.
 
     Raises PackError if the script or its requirements are invalid, and Failure if the packages
     can't be installed.
@@ -85,7 +86,8 @@ def python_for(script: Path, texts: list[str]) -> str:
 
 
 def _interpreter(built: Environment, folder: Path) -> str:
-    """Return the interpreter of a virtual environment that layers `built` over our own packages.
+    """Return the interpreter of a virtual environment that finds the packages of `built` first, and
+    then peergrid and its dependencies.
 
     The virtual environment is created below `folder` on first use.
     """

@@ -25,7 +25,9 @@ NOTES = (1.0, 200)
 jobs in a row.
 """
 ENTRY_CHARS_MAX = 8_000
-"""The length of an entry, which suffices for a traceback. A longer entry loses its middle."""
+"""The maximum length of an entry, which suffices for a traceback. Longer entries are shortened by
+cutting out their middle.
+"""
 
 
 class LogHandler(logging.Handler):

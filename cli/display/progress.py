@@ -1,6 +1,6 @@
 """Shows a running job's progress on stderr, for `grid submit`, `grid logs` and similar commands.
 
-`Progress` draws a bar for each running stage, and shows why the job is waiting if it is. A stage is
+`Progress` draws a bar for each running stage. If the job is waiting, it also shows why. A stage is
 the set of tasks from one `map` call, or from the `submit` calls of one function. On a terminal, the
 bars stay at the bottom and are redrawn. Otherwise a line is printed every ten seconds.
 
@@ -23,14 +23,20 @@ LINE_INTERVAL_S = 10.0
 """The time between progress lines when stderr is not a terminal."""
 STAGES_SHOWN = 4
 LONG_S = 1.0
-"""Only a stage that took at least this long gets a summary line, since there may be thousands."""
+"""A finished stage gets a summary line only if it took at least this long, because a job may have
+thousands of short stages.
+"""
 PRINT_LINES_PER_S = 50
-"""Faster output could not be read anyway. `grid logs JOB --task S:I` shows a task's full output."""
+"""The rate limit for the lines that tasks print. Faster output could not be read anyway, and `grid
+logs JOB --task STAGE:INDEX` shows a task's full output.
+"""
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
 BAR_CHARS = 24
 USUAL = ("driver", "installing", "starting")
-"""The codes of waiting reasons that resolve themselves. They are shown dimmed, not in yellow."""
+"""The codes of the reasons for waiting that need no action from the user. These reasons are shown
+dimmed, and all others in yellow.
+"""
 
 
 class Progress:
@@ -46,8 +52,8 @@ class Progress:
         self._now = now
         self._lasting = lasting
         self._began: dict[int, tuple[float, int]] = {}
-        """Maps each stage's index to the time when it was first seen and its finished tasks
-        then.
+        """Maps each stage's index to the time when the stage was first seen, and to the number of
+        its tasks that had finished by then.
         """
         self._ended: set[int] = set()
         self._next_s = 0.0
@@ -181,7 +187,8 @@ class Prints:
         if self._left_out:
             left_out = plural(self._left_out, "printed line")
             self._console.say(
-                f"… {left_out} left out. One task's: grid logs {self._job[:8]} --task STAGE:INDEX",
+                f"… {left_out} left out. To see all output of a task: "
+                f"grid logs {self._job[:8]} --task STAGE:INDEX",
                 "dim",
             )
             self._left_out = 0

@@ -89,7 +89,9 @@ class Filter:
         self._unfinished = ""
 
     def feed(self, data: bytes, *, plain: bool = False) -> bytes:
-        """Return the filtered form of the next chunk. If `plain` is true, allow no sequences."""
+        """Return the filtered form of the next chunk. If `plain` is true, no escape sequences are
+        allowed at all.
+        """
         text, self._unfinished = self._unfinished + self._decoder.decode(data), ""
         return (visible(text) if plain else self._filtered(text)).encode("utf-8", "surrogateescape")
 

@@ -121,8 +121,9 @@ def table(
 
 
 def _width(text: str) -> int:
-    """Return the display width of cleaned text. ASCII has a fast path, for tables of 10,000
-    rows.
+    """Return the display width of text that has no control characters.
+
+    ASCII text has a fast path, because a table may have 10,000 rows.
     """
     return len(text) if text.isascii() else cell_len(text)
 

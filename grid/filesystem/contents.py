@@ -1,10 +1,10 @@
 """Writes and reads the contents of `grid://` files on behalf of this machine's processes.
 
-A file's content is a blob, named by its hash, of which several peers hold a copy. The catalogue, a
-replicated table, maps paths to blobs and lists their holders. `service.py` calls this module in the
-peer.
+A file's content is a blob, which is an immutable file that is named by its hash. Several peers,
+called its holders, keep a copy. The catalogue, a replicated table, maps paths to blobs and lists
+their holders. This module runs in the peer (the machine's daemon), and is called by `service.py`.
 
-- A write first has the copies made, and only then adds the path to the catalogue. At least one copy
+- A write first stores the copies, and only then adds the path to the catalogue. At least one copy
   must be on another machine's disk, unless no other machine that stores files is reachable.
 - A read returns only bytes that were verified against the blob's hash, whether they come from this
   peer or from another.
@@ -38,11 +38,11 @@ from grid.storage.blobs.transfer import READ_S_PER_BYTE
 CACHED_MAX: Final = 4_096
 """The number of cached blobs for which we remember when they were last verified."""
 NO_ROOM: Final = (
-    "no room for its copies: see grid fsck, then remove files or add room: "
+    "there is no room for the file's copies: see grid fsck, then remove files or add storage: "
     "grid leave; grid join -d --storage SIZE"
 )
 UNAVAILABLE: Final = (
-    "no machine that answers has a good copy of this file, or it was removed meanwhile: "
+    "no reachable machine has a good copy of this file, or the file has just been removed: "
     "see grid fsck"
 )
 
@@ -87,9 +87,9 @@ class Contents:
                 tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
             )
             outcome = await node.catalogue.commit(write, job)
-            # If an earlier file with the same content was deleted, its copies are garbage, and only
-            # a lease protects them during this write. The lease may have expired, so we request the
-            # copies again.
+            # A holder promises to keep a requested copy for LEASE_S. After that, it may delete the
+            # copy as garbage if a deleted file had the same content. A slow write may have
+            # outlasted that promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())
@@ -101,8 +101,9 @@ class Contents:
                 node.overseer.start_soon(self._abandon, tuple(contents.values()), job)
 
     async def _abandon(self, contents: tuple[Content, ...], job: bytes) -> None:
-        """Record the copies of a failed write in the catalogue without a path, so that they are
-        deleted as garbage.
+        """Have the copies of a failed write deleted.
+
+        The copies are recorded in the catalogue without a path, which marks them as garbage.
         """
         with suppress(OSError):
             await self._node.catalogue.commit(Write((), contents, 0.0), job)
@@ -111,8 +112,8 @@ class Contents:
         """Have peers store copies of the blobs, and record the holders in `contents`.
 
         Peers that already hold a blob are asked first. If a peer fails, the next one is tried, but
-        no peer is asked twice for the same blob. Raises OSError if a file did not get the copy that
-        a write requires.
+        no peer is asked twice for the same blob. Raises OSError if a file got no copy on another
+        machine, or no copy at all when this machine is alone.
         """
         peers = self._node.peers
         plan = Plan(statuses := await peers.recent())
@@ -188,8 +189,8 @@ class Contents:
     async def _here(self, blob: BlobId) -> Path | None:
         """Return the path of the blob in this peer's store, or None if it is absent or damaged.
 
-        A blob that is only cached here is hashed again if its ctime has changed, and once in every
-        period of TRUST_S.
+        If this peer is not one of the blob's holders and merely has it cached, the blob is hashed
+        again whenever its ctime has changed, and at least once every TRUST_S seconds.
         """
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:

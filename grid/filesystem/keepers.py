@@ -1,8 +1,10 @@
 """Remembers which peers last held the catalogue, in order to decide when a branch can be confirmed.
 
-The catalogue is the replicated list of the files in grid://. When most of its replicas are
-unreachable, the survivors continue in a provisional copy called a branch (see `group.py`). A branch
-may be confirmed only when the original cannot still be in use elsewhere.
+The catalogue is the list of the files in grid://. It is replicated by a Raft group, whose voting
+members are called voters. When most of them are unreachable, the survivors continue in a
+provisional copy called a branch (see `group.py`). The original and each branch are called
+histories. A branch may be confirmed, which makes it permanent, only when the original cannot still
+be in use elsewhere.
 
 It is not enough that most of the voters in the branch's old log answer again. That log may be
 outdated, and those voters may since have handed the catalogue to other peers. Every peer, even one
@@ -11,8 +13,8 @@ These members are called the keepers. A branch waits for a majority of its old v
 a majority of each group of keepers that those peers remember, and so on.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
-and F. If C returns while these three are unreachable, it opens a branch. A and B answer, but they
-remember D, E and F, so the branch stays provisional until two of those answer too.
+and F. If C returns while D, E and F are unreachable, it opens a branch. A and B answer, but they
+remember D, E and F as the keepers, so the branch stays provisional until two of those answer too.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from grid.storage.blobs.disk import Disk, replace_file
 
 
 class Keepers:
-    """This peer's stored memory of the catalogue's group."""
+    """This peer's record of the keepers, which is saved on disk."""
 
     def __init__(self, home: Path, path: Path, disk: Disk) -> None:
         self.last: Members = aside.read(home, path, lambda data: codec.decode(data, Members)) or ()
@@ -62,10 +64,12 @@ class Keepers:
 
 
 def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]) -> bool:
-    """Return whether the branch `history` may be confirmed, given the `statuses` from a survey.
+    """Return whether the branch `history` may be confirmed. `statuses` are the answers of the peers
+    that were asked for their state.
 
-    That requires a majority of the old voters `awaited`, and of every group of keepers that can be
-    traced from them. A peer counts only if it answered and does not hold a different history.
+    Confirmation requires a majority of the old voters, `awaited`, and a majority of every group of
+    keepers that can be traced from them. A peer counts only if it answered and does not hold a
+    different history.
     """
     back = {
         peer
@@ -73,7 +77,7 @@ def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]
         if status.standing is None or status.standing.history == history
     }
     groups = [awaited]
-    # The list grows during the loop, but by at most one group for each peer.
+    # `groups` grows during the loop, but by at most one group for each peer, so the loop ends.
     for group in groups:
         if 2 * len(back.intersection(group)) <= len(group):
             return False

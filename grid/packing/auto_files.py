@@ -49,7 +49,9 @@ word counts only if it contains a dot or a slash.
 """
 TEXT_BYTES_MAX = 1 << 18
 SYSTEMS = ("/dev", "/proc", "/sys")
-"""Folders of the operating system that store no data, so writing there deserves no warning."""
+"""Folders of the operating system that store no data. The user is not warned if the script writes
+there.
+"""
 OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 """Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles
 refer to their own folder.
@@ -72,7 +74,9 @@ class Group:
     is_input: bool = False
     """True if the script reads these files only through `grid.files` or `grid.sql`."""
     is_listed: bool = False
-    """True if the script lists these files, so that its result would be wrong without them."""
+    """True if the script lists these files, as with `glob`. If they were missing, the script would
+    silently give a wrong result.
+    """
 
     @property
     def size(self) -> float:
@@ -98,13 +102,15 @@ class FileCollector:
     outside: dict[str, None] = field(default_factory=dict)
     """Mentioned paths and patterns that are not sent because they are outside the base folders."""
     links: dict[str, None] = field(default_factory=dict)
-    """Symbolic links in mentioned paths that are not followed because they leave the base
+    """Symbolic links in mentioned paths that are not followed, because they point outside the base
     folders.
     """
     variables: dict[str, None] = field(default_factory=dict)
     """The names, or prefixes of names, of environment variables that the job may read."""
     absolute_folders: dict[str, None] = field(default_factory=dict)
-    """Folders that the source writes to or checks for by an absolute path."""
+    """Folders that the source names by an absolute path, in order to write there or to check that
+    they exist.
+    """
     hidden: dict[str, None] = field(default_factory=dict)
     """Mentioned files that exist, but are not sent because their names begin with a dot."""
     argument_paths: list[Path] = field(default_factory=list)
@@ -168,8 +174,8 @@ class FileCollector:
                 self.take(word, Path(path).parent)
 
     def take_folder(self, text: str, near: Path) -> bool:
-        """Have the folder `text` created on every machine if it exists here, and return whether
-        so.
+        """If the folder `text` exists on this machine, have it created on every machine and return
+        True.
         """
         path = os.path.expanduser(fixed_prefix(text))
         if (
@@ -226,7 +232,8 @@ class FileCollector:
         If the whole text is not a path, it may be a shell command, so its words are tried.
         """
         if not any(map(str.isalnum, text)):
-            # A lone "*" is more often a bullet than a pattern.
+            # Text without a letter or digit is ignored. A lone "*", for example, is more often a
+            # bullet in printed text than a glob pattern.
             return []
         for path in self._places(text, near):
             if self._is_there(path, text.startswith(ROOTED)):
@@ -256,8 +263,9 @@ class FileCollector:
         rest = os.path.relpath(path, head)
         if not self._is_above(head):
             return True
-        # Any f-string would match files in a base folder. So a string with unknown parts counts
-        # only if it has some literal text and looks like a file name.
+        # The unknown parts of an f-string act as wildcards, so almost any f-string would match some
+        # file in a base folder. A string with unknown parts therefore counts only if it has some
+        # literal text and looks like a file name.
         if UNKNOWN in rest:
             known = rest if rest.startswith(ANYWHERE) else rest.split("/")[0]
             if (
@@ -303,7 +311,11 @@ class FileCollector:
         return any(folder.is_relative_to(path) for folder in (self.cwd, self.script.parent))
 
     def _allowed(self, path: str) -> bool:
-        """Return whether `path` is readable and may be sent under the module's first rule."""
+        """Return whether `path` is readable and may be sent.
+
+        It must lie below a base folder or a path in the script's arguments, and must be neither a
+        dotfile nor in a peer's home.
+        """
         for folder in (self.cwd, self.script.parent, *self.argument_paths):
             if Path(path).is_relative_to(folder):
                 target = os.path.realpath(path)
@@ -410,7 +422,8 @@ class FileCollector:
     # ---- choosing ----
 
     def choose(self, room: int, known: Iterable[str]) -> tuple[list[str], list[Group], list[Group]]:
-        """Choose the groups that fit into `room` bytes: single files first, and then by size.
+        """Choose the groups that fit into `room` bytes. Single files are tried first, and smaller
+        groups before larger ones.
 
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway and take no room.
@@ -477,7 +490,7 @@ def listed(groups: Sequence[Group]) -> str:
 def fixed_prefix(path: str) -> str:
     """Return the leading components of `path` that contain no wildcard and no unknown part.
 
-    If a file literally has that name, return the whole path.
+    If a file exists whose name literally contains the wildcard characters, return the whole path.
     """
     if UNKNOWN not in path and not patterns.has_magic(path):
         return path

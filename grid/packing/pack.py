@@ -43,7 +43,9 @@ CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
 """Environment variables that each machine sets for itself, so the user needn't send them."""
 PREFIX_MIN = 3
-"""The minimum length of a string such as "APP_" that is taken for a prefix of variable names."""
+"""The minimum length at which a string such as "APP_" is treated as a prefix of the names of
+environment variables.
+"""
 PARSERS = re.compile(
     r"\bparse_args"
     r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
@@ -147,8 +149,8 @@ def pack(
     if collector.absolute_folders:
         places = ", ".join(collector.absolute_folders)
         home = (
-            "files in a sandbox's /tmp or ~ come home in grid-outside/, "
-            "others only by a relative path"
+            "files in a sandbox's /tmp or ~ are downloaded to grid-outside/; "
+            "other files are downloaded only if they are written to a relative path"
         )
         notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
@@ -161,7 +163,8 @@ def pack(
     if unsent := [name for name in dict.fromkeys(named) if name not in given]:
         ask = " ".join(f"--env {name}" for name in unsent)
         notes.append(
-            f"the script reads {', '.join(unsent)}, set here but not for the job: to send it, "
+            f"the script reads environment variables that are set here but not for the job: "
+            f"{', '.join(unsent)}; to send them, "
             f"add {ask}"
         )
     snapshot = _snapshot(collector, found.files, placed, notes)
@@ -208,19 +211,19 @@ def _begins(word: str, name: str) -> bool:
 def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
     """Add a note about dotfiles that the script mentions, because dotfiles are never sent.
 
-    Raises PackError if one of them is `.env` and the user has given no variables, because the
-    script would then silently run without its settings.
+    Raises PackError if one of them is `.env` and the user has passed no environment variables to
+    the job, because the script would then silently run without its settings.
     """
     names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
     if any(os.path.basename(name) == ".env" for name in names) and not env:
         raise PackError(
-            "the script reads variables from .env, which is not sent: there may be secrets in it",
-            "give those that the job needs: "
+            "the script reads variables from .env, which is not sent: it may contain secrets",
+            "pass the variables that the job needs: "
             f"grid submit --env NAME=VALUE {os.path.relpath(collector.script)}",
         )
     if names:
         notes.append(
-            f"not sent, for its name begins with a dot: {', '.join(names)}: "
+            f"not sent because its name begins with a dot: {', '.join(names)}: "
             "copy it to another name to have it sent"
         )
 
@@ -235,7 +238,7 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
         name = os.path.relpath(head, collector.cwd)
         if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
             notes.append(
-                f"not sent, for it lies outside the script's folder: {name}; to send it, "
+                f"not sent because it lies outside the script's folder: {name}; to send it, "
                 f"add --file {shlex.quote(name)}"
             )
     links = (
@@ -246,7 +249,7 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
     for link in islice(links, file_collector.SHOWN_MAX):
         name = os.path.relpath(link, collector.cwd)
         notes.append(
-            f"not sent, for it is a link out of the script's folder: {name}; to send it, "
+            f"not sent because it is a link out of the script's folder: {name}; to send it, "
             f"add --file {shlex.quote(name)}"
         )
 
@@ -273,10 +276,10 @@ def _snapshot(
 ) -> archive.FolderSnapshot:
     """Choose the files for the archive, and add notes about the choice.
 
-    Code must fit, or PackError is raised. The remaining room goes first to the input files in
-    `inputs`, then to the data files of local packages, and then to the files that the source
-    mentions. PackError is also raised if the script lists a folder that does not fit, because its
-    result would be wrong.
+    The code must fit into the archive, or PackError is raised. The remaining room goes first to the
+    input files in `inputs`, then to the data files of local packages, and then to the files that
+    the source mentions. PackError is also raised if the script lists the files of a folder that
+    does not fit, because the script would then silently give a wrong result.
     """
     code = {collector.script, *(path for path in modules if path.suffix in CODE)}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
@@ -291,12 +294,12 @@ def _snapshot(
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *inputs})
     if included:
-        notes.append("sent along: " + file_collector.listed(included))
+        notes.append("sent with the job: " + file_collector.listed(included))
     for group in omitted:
         if group.is_listed:
             raise PackError(
-                f"the script asks what is in {file_collector.listed([group])}, "
-                "which is too large to go along by itself",
+                f"the script lists the files in {file_collector.listed([group])}, "
+                "which is too large to send automatically",
                 f"grid submit --file {shlex.quote(group.label.rstrip('/'))} "
                 f"{os.path.relpath(collector.script)}",
             )
@@ -310,7 +313,7 @@ def _snapshot(
             for group in omitted[: file_collector.SHOWN_MAX]
         )
         notes.append(
-            f"too large to go along by itself: {file_collector.listed(omitted)}; to send it, "
+            f"too large to send automatically: {file_collector.listed(omitted)}; to send it, "
             f"add {ask}"
         )
     files = [Path(path) for path in (*known, *chosen)]
@@ -363,7 +366,7 @@ def _read(path: Path) -> tuple[str, ast.Module]:
             "the script comes after the options: grid submit [OPTIONS] job.py [ARGS]",
         )
     if not path.is_file():
-        raise PackError(f"{path} is not a file", "name the script itself")
+        raise PackError(f"{path} is not a file", "give the path of the script's file")
     return imports.parse(path)
 
 

@@ -21,8 +21,8 @@ from pathlib import Path
 from grid.ipc.patterns import PEER_HOME
 
 NAMES_MAX = 5_000
-"""The scan stops after this many names. Folders that it has not entered by then are listed by their
-own names only.
+"""The scan stops after this many names. A folder that has not been scanned by then is listed
+without its contents.
 """
 ASKING = re.compile(
     rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat"
@@ -85,14 +85,16 @@ def _entries(folder: str) -> list[os.DirEntry[str]]:
 
 
 def _is_plain(entry: os.DirEntry[str]) -> bool:
-    # A symbolic link that points to itself raises OSError.
+    # These checks raise OSError for a symbolic link that points to itself.
     with contextlib.suppress(OSError):
         return entry.is_dir() or entry.is_file()
     return False
 
 
 def _is_private(folder: str) -> bool:
-    """Return whether the folder is a virtual environment or a peer's home. Neither is ever sent."""
+    """Return whether the folder is a virtual environment or a peer's home (the data folder of the
+    grid's daemon). Neither is ever sent.
+    """
     return os.path.exists(f"{folder}/pyvenv.cfg") or all(
         os.path.exists(f"{folder}/{name}") for name in PEER_HOME
     )

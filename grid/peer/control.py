@@ -1,17 +1,18 @@
-"""The server of the control socket, the Unix socket through which commands reach their peer.
+"""The server of the control socket, the Unix socket through which `grid` commands reach the peer
+(this machine's daemon).
 
 The client is `grid/ipc/control_client.py`. A client sends requests. For each request, the server
 calls a handler, which may send any number of events (such as pieces of a job's output) and then one
 reply.
 
-- Only the user who runs the peer is served. The mode of the peer's home folder enforces this, and
-  so does a check of the client's user id.
+- Only the user who runs the peer is served. This is enforced by the permissions of the peer's home
+  (its data folder), and also by a check of the client's user id.
 - Handlers run in a nursery that belongs to their connection, so they are cancelled when the client
   disconnects.
 - A client that reads slowly blocks only its own handlers. The size of frames and the numbers of
   clients and requests are bounded.
-- An exception in a handler affects only its own request, and the client receives it as a
-  `ControlError`. An exception of any other type is also logged as a fault.
+- An exception in a handler affects only its own request, and the client always receives a
+  `ControlError`. If the exception had another type, it is also logged as a fault.
 """
 
 from __future__ import annotations
@@ -50,8 +51,8 @@ DISMISS_TIMEOUT_S = 1.0
 """The time that a rejected client has to read the reason. Our own clients take microseconds."""
 RECEIVE_BYTES = 64 << 10
 UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
-"""The errors of a send to a client that has disconnected, or that is being rejected
-concurrently.
+"""The errors that a send raises if the client has disconnected, or if another task is rejecting the
+client at that moment.
 """
 
 Handler = Callable[["Call"], Awaitable[Any]]
@@ -144,7 +145,8 @@ class _Client:
                     self._buffered_bytes = 0
                     if body or self._open_requests >= REQUESTS_PER_CLIENT_MAX:
                         raise frames.FrameError(
-                            "too many requests at once, or a request with a body"
+                            f"a client may have at most {REQUESTS_PER_CLIENT_MAX} open requests, "
+                            "and a request may not have a body"
                         )
                     self._open_requests += 1
                     nursery.start_soon(self._run, Call(self, request), nursery.cancel_scope)
@@ -174,7 +176,9 @@ class _Client:
         handler = _release if method == "release" else self._handlers.get(method)
         if handler is None:
             raise ControlError(
-                "unknown-method", f"this machine's peer knows no {method[:100]!r}", VERSION_HINT
+                "unknown-method",
+                f"this machine's peer has no method {method[:100]!r}",
+                VERSION_HINT,
             )
         return handler
 
@@ -205,8 +209,8 @@ class _Client:
 class Control:
     """The server of the control socket.
 
-    This process must hold the home's lock. Any socket that exists in the home was then left by a
-    dead peer, and can safely be replaced.
+    This process must hold the lock on the peer's home. The lock guarantees that any existing socket
+    in the home was left by a dead peer, and can safely be replaced.
     """
 
     def __init__(self, home: Home) -> None:
@@ -256,8 +260,9 @@ class Control:
 
 
 async def _release(call: Call) -> dict[str, str]:
-    """Return this peer's version. Clients ask for it first, so every release must keep this
-    method.
+    """Return this peer's version.
+
+    Clients ask for the version before anything else, so every release must keep this method.
     """
     return {"version": grid.__version__}
 
@@ -288,7 +293,7 @@ def _as_control_error(method: str, error: BaseException) -> ControlError:
     return ControlError(
         "internal",
         f"{method} failed inside the peer: {type(found).__name__}: {found}",
-        "see its log",
+        "see the peer's log",
     )
 
 

@@ -1,10 +1,10 @@
 """Builds and runs a peer, the daemon on each machine of a grid.
 
-`grid join` calls `serve`, which prepares the peer's home folder and runs a `Peer`. This is the only
-module that knows all parts of the daemon. It creates them and passes each one the other parts or
-callbacks that it needs. The start has four phases:
+`grid join` calls `serve`, which prepares the peer's home (its data folder) and runs a `Peer`. This
+is the only module that knows all parts of the daemon. It creates them, and passes each part the
+other parts or callbacks that it needs. The start has four phases:
 
-1. Load the machine's membership, or join or found a grid.
+1. Load the machine's membership. If it has none, join a grid or create a new one.
 2. Open the network port. It serves both the *mesh*, which is the set of encrypted connections to
    other peers, and the DHT, through which peers find each other.
 3. Build the parts that store files, run tasks, replicate jobs' logs and manage members, and
@@ -99,16 +99,17 @@ The blob store holds jobs' code, inputs and results as files that are named by t
 """
 STORE_BYTES_MIN = 1 << 30
 RESTART_S = 120.0
-"""The time that unfinished jobs have after a restart to pin their blobs again. Until then, the
-store keeps all blobs from before the restart.
+"""The time that unfinished jobs have after a restart to pin their blobs again, which protects the
+blobs from eviction. Until then, the store keeps all blobs from before the restart.
 """
 BOOTSTRAP_S = 3.0
 """The time to wait for the first answer from another peer, so that this peer has normally found its
 grid by the time that it reports being ready.
 """
 HAND_OVER_S = 10.0
-"""The time that a leaving peer waits for other peers to take over the jobs that it leads. If it
-leaves before that, the jobs' remaining replicas elect new leaders.
+"""The time that a leaving peer waits for other peers to take over the jobs that it leads (whose
+scripts it runs). If a job has not been taken over by then, the other peers that store its log elect
+a new leader.
 """
 LEAVE_S = 5.0
 """The time that a leaving peer has to return its tasks and results to their jobs' leaders."""
@@ -127,13 +128,13 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
     logging.getLogger("kademlia").setLevel(logging.WARNING)
     home = Home.open(options.home, create=True)
     with home.lock():
-        # Normally this does nothing, because `grid join` has already migrated with a progress
-        # display.
+        # Convert a home that an older release wrote. Normally this does nothing, because `grid
+        # join` has already converted the home while showing its progress.
         migrate(home, lambda done, total: None)
         (home.path / DISPLACED).unlink(missing_ok=True)
         aside.reset_reports(home.path)
-        # The DHT would overwrite a damaged contacts file, so reading it here first moves it to
-        # safety.
+        # The DHT would overwrite a damaged contacts file. We therefore read the file first with
+        # `aside.read`, which moves it to a safe place if it is damaged.
         aside.read(home.path, home.contacts, decode_contacts)
         await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
 
@@ -276,7 +277,8 @@ class Peer:
         clone.
         """
         await self.mesh.twins.displaced.wait()
-        # Leave the DHT without a goodbye, which peers would attribute to the other machine.
+        # Leave the DHT without a goodbye message. The other machine has the same id, so peers would
+        # conclude that it has left.
         node.polite = False
         self.stop.cancel()
 
@@ -324,7 +326,7 @@ class Peer:
             raise ConfigError(
                 "port-taken",
                 f"can't serve at {what}: {error.strerror or error}",
-                "choose another port with --listen HOST:PORT (port 0: any that is free)",
+                "choose another port with --listen HOST:PORT (port 0 picks any free port)",
             ) from None
         return node
 
@@ -365,8 +367,8 @@ class Peer:
         jobs.load()
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
-        # The store's quota was computed from the free space, which excludes the files of ended
-        # jobs.
+        # The store's quota is a share of the free space. The blobs of ended jobs count against the
+        # quota but were not part of the free space, so add the same share of their size.
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:
@@ -496,7 +498,8 @@ class Peer:
         # Route connection events and other peers' messages to the parts.
         def up(peer: PeerId, hello: Hello) -> None:
             access.up(peer, hello)
-            # The policy may have changed after the handshake had sent it.
+            # The handshake includes this peer's trust policy. The policy may have changed since
+            # then, so send it again.
             if trust.was_changed:
                 outgoing.post(peer, messages.PolicyChanged(trust.policy))
             members.up(peer, hello)
@@ -627,7 +630,9 @@ class Peer:
         )
 
     async def _report_invite(self) -> None:
-        """Report a new invite after an invite was used, if a user is watching."""
+        """Report a new invite after the previous one was used, if a user is watching the peer's
+        output.
+        """
         if self._options.next_invite and (invite := await self._new_invite()):
             self._report({"event": "invite", "invite": invite})
 
@@ -635,12 +640,12 @@ class Peer:
         try:
             return await self.members.admission.invite("member", 1, 86_400, False)
         except ControlError as error:
-            log.debug("no invite: %s", error)
+            log.debug("no invite could be created: %s", error)
             return ""
 
     async def _maintain(self) -> None:
-        """Periodically announce the jobs that are led here, and free disk space that isn't
-        needed.
+        """Periodically announce the jobs that this peer leads, and delete data that is not needed
+        any more.
         """
         while True:
             await trio.sleep(limits.ANNOUNCE_S)
@@ -684,9 +689,10 @@ class Peer:
 
 
 async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
-    """Release the blobs from before the restart, once jobs have had time to pin theirs again.
+    """Unpin the blobs from before the restart, once jobs have had time to pin theirs again.
 
-    The blobs that unreadable data in the home refers to are pinned first, so they are kept.
+    The home may hold unreadable data that a user could still repair. The blobs that such data
+    refers to are pinned first, so that they are kept.
     """
     while True:
         await trio.sleep(RESTART_S)

@@ -27,7 +27,9 @@ from grid.storage.disk import sync_folder, write_file
 FOLDER: Final = "aside"
 NOTES: Final = "notes"
 FAILED: Final = "failed"
-"""The name of a file that marks the folder of a job that has made this peer fail once."""
+"""The name of a marker file in a job's folder. It records that loading or running the job has
+already failed once.
+"""
 BROKEN: Final = "broken"
 """The value of `Replica.fate` when a job's log holds an entry that cannot be applied."""
 UNREADABLE: Final = "it can't be read"
@@ -91,7 +93,7 @@ def read(home: Path, path: Path, decode: Callable[[bytes], T]) -> T | None:
     except (OSError, ValueError, RecursionError) as error:
         kept = move(home, path, f"{UNREADABLE} ({error})")
         log.warning(
-            "%s can't be read, so this machine goes on without it. It is kept in %s", path, kept
+            "%s can't be read, so this machine continues without it. It is kept in %s", path, kept
         )
         return None
 
@@ -131,13 +133,16 @@ def failed(
 
 
 def report(home: Path, path: Path, reason: str) -> None:
-    """Report data that stays in its place, until `withdraw` is called or the peer starts again."""
+    """Record a note about unreadable data that stays in its place.
+
+    The data is reported until `withdraw` is called or the peer restarts.
+    """
     relative = str(path.relative_to(home))
     _write_note(home, _Note(relative, relative, reason))
 
 
 def withdraw(home: Path, path: Path) -> None:
-    """End the report of this path, if there is one."""
+    """Stop reporting this path as unreadable, by deleting its note if it has one."""
     with suppress(OSError):
         _note_file(home, str(path.relative_to(home))).unlink()
 
@@ -145,7 +150,7 @@ def withdraw(home: Path, path: Path) -> None:
 def reset_reports(home: Path) -> None:
     """Delete all notes except those of items in `aside/`.
 
-    A starting peer calls this, because it is about to try all other data again.
+    A starting peer calls this, because it is about to try reading all other data again.
     """
     for note in _notes(home):
         if note.path == note.origin or not os.path.lexists(home / note.path):
@@ -187,7 +192,9 @@ def _note_file(home: Path, path: str) -> Path:
 
 
 def _write_note(home: Path, note: _Note) -> None:
-    with suppress(OSError):  # On a full disk, keeping the data matters more than explaining it.
+    # The error is ignored, because a full disk must not prevent the data from being moved to
+    # safety.
+    with suppress(OSError):
         (home / NOTES).mkdir(mode=0o700, exist_ok=True)
         write_file(_note_file(home, note.path), json.dumps(note._asdict()).encode())
 

@@ -1,4 +1,4 @@
-"""Decides which history of a job survives on this peer when two of them meet.
+"""Decides which history of a job survives on this peer when the job's log has diverged.
 
 The problem: a job's log is replicated by a Raft group. When the group loses its majority, the
 survivors open a branch, which is a new group that starts from a copy of the log (see
@@ -11,14 +11,15 @@ The approach: each leader regularly sends announcements to the whole grid, and
 peer. `ReplicaManager` consults this module before it stops or replaces a replica (this peer's copy
 of one history). The module adds these safeguards to the ranking:
 
-- A replica that hears its leader refuses to join another branch. It also does not yield to a branch
-  that was opened from its own history, because it evidently still has a majority.
-- A replica does not yield to a branch that was opened from its history but lacks some of its
-  committed entries. Their output may have been shown.
+- A replica that still hears from its leader refuses to join another branch. It also does not yield
+  (stop and make way) to a branch of its own history, because its group evidently has a majority.
+- A replica does not yield to a branch of its own history if the branch lacks entries that the
+  replica has committed, because a user may already have seen the output in those entries.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the winner's
   leader whether the winner still exists.
 
-A history in which the job has ended is exempt from the first two safeguards when it is announced.
+The first two safeguards do not apply if an announcement says that the job has ended in the branch.
+The ranking alone then decides whether the replica yields.
 
 The invariant: once two replicas of one job on this peer both have data, one of them is stopped.
 
@@ -68,8 +69,9 @@ class BranchChoice:
     def may_end(self, peer: PeerId, replica: Replica) -> bool:
         """Return whether `peer` may stop or replace `replica`.
 
-        The group's leader may. A current or former member may if it was the job's first leader, if
-        the replica is still empty, or if the replica has lost its leader.
+        The group's leader may always do so. A current or former member of the group may do so if
+        that member was the job's first leader, if the replica is still empty, or if the replica has
+        lost its leader.
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
@@ -80,9 +82,9 @@ class BranchChoice:
     def may_write(self, peer: PeerId, replica: Replica) -> bool:
         """Return whether Raft messages from `peer` are delivered to `replica`.
 
-        A replica without a leader accepts them from any peer, because the sender may be a new
-        member that its log does not list yet. The sender must still know the replica's incarnation,
-        a random number that only the group is given.
+        A replica without a leader accepts messages from any peer, because the sender may be a new
+        member that the replica's log does not list yet. The sender must still know the replica's
+        incarnation, a random number that is disclosed only to the group.
         """
         return (
             peer in replica.members
@@ -115,7 +117,9 @@ class BranchChoice:
             return
         if replica.branch.name == branch.name:
             if replica.leads() or not self.may_end(peer, replica):
-                raise RefusedError("only its leader may replace the replica here")
+                raise RefusedError(
+                    "this peer already has a replica, and only its leader may replace it"
+                )
         elif replica.loop.hears_leader():
             raise RefusedError("this peer hears the leader of another branch of the job")
         elif not (
@@ -126,12 +130,14 @@ class BranchChoice:
                 "only a member may open a branch, and only when the job has lost its leader"
             )
         elif branch.lacks(replica.branch.name, *replica.final_end):
-            raise RefusedError("the branch lacks entries that are final here")
+            raise RefusedError("the branch lacks entries that this peer has committed")
         elif (
             replica.branch.name not in branch.ancestors
             and self._clock() - replica.loop.heard_s < RECOVERY_S
         ):
-            raise RefusedError("another branch of the job is here and may get a leader soon")
+            raise RefusedError(
+                "this peer holds another branch of the job, which may get a leader soon"
+            )
 
     def settle(self, replica: Replica, held: Iterable[Replica]) -> None:
         """Stop either `replica`, which has just received its data, or its rivals in `held`."""
@@ -139,7 +145,8 @@ class BranchChoice:
             if other is replica or other.fate:
                 continue
             if other.empty and replica.branch.name in other.branch.ancestors:
-                # `other` is a branch of this history that may be about to receive its data.
+                # `other` is a new branch of `replica`'s history. It may be about to receive its
+                # data, so it is not stopped yet.
                 continue
             (other if other.empty or _is_preferred(replica, other) else replica).stop("superseded")
 
@@ -149,18 +156,19 @@ class BranchChoice:
         if branch.name == replica.branch.name or replica.empty:
             return False
         if replica.branch.name in branch.ancestors and not final and replica.loop.hears_leader():
-            # This history still has its majority. The branch will learn that from its
-            # announcements.
+            # The replica's group still has its majority. The branch will learn this from the
+            # announcements of the group's leader, and will yield.
             return False
         if branch.lacks(replica.branch.name, *replica.final_end) and not final:
-            # Output from the entries that the branch lacks may have been shown.
+            # The branch lacks committed entries, and a user may have seen the output in them.
             return False
         return wins(announced, standing(replica, self._knowledge))
 
     async def is_overtaken(self, replica: Replica) -> bool:
         """Ask the other members whether a confirmed branch has replaced the replica's history.
 
-        The output of a confirmed branch is shown to users, so the old history must not resume.
+        A branch holds back its output until it is confirmed. After that, users see its output, so
+        the old history must not resume.
         """
         found: list[Surveyed] = []
 
@@ -202,10 +210,11 @@ class BranchChoice:
 
 
 def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool) -> Surveyed:
-    """Return this peer's answer to a survey, which asks what it has of one history of a job.
+    """Return this peer's answer to a survey, in which another peer asks about this peer's replica
+    of one history of a job.
 
-    `held` are this peer's replicas of the job, and `final` is true if it has stored the job's
-    outcome. `steady` is true if the replica has had a leader without a long break (see
+    `held` are this peer's replicas of the job, and `final` is true if this peer has stored the
+    job's outcome. `steady` is true if the replica has had a leader without a long break (see
     `QuorumRecovery.steady`).
     """
     branch = asked.branch
@@ -233,7 +242,8 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     raft = replica.raft
     return msgspec.structs.replace(
         about,
-        # The true incarnation is secret. 1 means that it differs from the one that was asked for.
+        # The replica's incarnation is secret, so it is returned only if the survey already named
+        # it. Otherwise the answer is 1, which means "a different incarnation".
         incarnation=asked.incarnation if asked.incarnation == replica.node.incarnation else 1,
         leader=replica.leader or b"",
         steady=steady,
@@ -244,11 +254,11 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
 
 
 def _is_preferred(one: Replica, other: Replica) -> bool:
-    """Return whether `one` is kept rather than `other`, when both have data on this peer.
+    """Return whether `one` is kept rather than `other`, when both replicas have data on this peer.
 
-    1. If only one of them hears a leader, that one is kept.
-    2. Otherwise, if one is a branch of the other, the older history is kept if both hear a leader,
-       and the branch is kept if neither does.
+    1. If only one of them hears from a leader, that replica is kept.
+    2. Otherwise, suppose that one is a branch of the other. If both hear from a leader, the
+       original history is kept. If neither does, the branch is kept.
     3. Otherwise `precedes` decides.
     """
     led = one.loop.hears_leader()

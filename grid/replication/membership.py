@@ -2,8 +2,9 @@
 
 A Raft group is a set of peers that keep copies of one log. Its configuration lists the voters,
 which elect the leader and count towards a majority, and the learners, which only receive the log.
-Each job has such a group (`repair.py`), and so has the catalogue of file names in grid://
-(`grid.filesystem.group`). Their leaders call this module regularly, and take at most one step:
+Each job has such a group (`repair.py`), and so does the catalogue of file names in grid://
+(`grid.filesystem.group`). A leader calls this module regularly, and each time takes at most one of
+these steps:
 
 1. Remove a member that is lost. The caller decides which member that is, because the two kinds of
    group have different timeouts and learn in different ways that a peer has gone.
@@ -29,10 +30,12 @@ def is_settled(raft: Raft) -> bool:
 def next_config(
     raft: Raft, size: int, lost: NodeId | None, recruit: bytes | None = None
 ) -> Config | None:
-    """Return the configuration after removing `lost` or promoting a learner, if either is due.
+    """Return the configuration after removing `lost` or promoting a learner, or None if neither is
+    due.
 
     The group should have `size` voters. If it has that many already, a learner that has caught up
-    is removed instead of promoted, unless it is on the peer `recruit`.
+    is removed instead of promoted. The exception is a learner on the peer `recruit`, which is
+    always promoted.
     """
     config = raft.log.config
     if lost is not None:
@@ -45,7 +48,7 @@ def next_config(
 
 
 def has_vacancy(config: Config, size: int) -> bool:
-    """Return whether a group that should have `size` voters is to add a learner."""
+    """Return whether a learner should be added to a group that is meant to have `size` voters."""
     return not config.learners and len(config.voters) < size
 
 

@@ -12,10 +12,10 @@ first: it runs tasks, but its output is held back. It is confirmed once most of 
 joined it, or after the waiting time that the submitter chose (see `repair.py`). If two histories
 meet, `branch_choice.py` ends one of them.
 
-The invariant: a replica opens a branch only if it is awake, hears no leader, and cannot reach a
-majority. A machine that was suspended has heard nothing for that reason alone, so it starts
-counting again when it wakes. A job with the `strict` option never branches, and waits for its
-majority instead.
+The invariant: a replica opens a branch only if it hears from no leader and cannot reach a majority.
+Silence while the machine was suspended says nothing about the leader, so the wait starts again when
+the machine wakes up. A job with the `strict` option never branches, and waits for its majority
+instead.
 
 For example, a job has replicas on A, B and C, and A and B lose power. After six seconds, C's survey
 gets no answer, so C opens a branch and restarts the script from its own log. When B returns, it
@@ -56,16 +56,19 @@ RESTART_S: Final = 15.0
 machines are probably restarting too.
 """
 SURVEY_TIMEOUT_S: Final = 2.0
-"""The time that another peer has to answer a survey."""
+"""The time that another peer has to answer a survey, which is a request for the state of its
+log.
+"""
 SURVEY_S: Final = 1.0
 """The pause after a survey that changed nothing."""
 EMPTY_S: Final = 45.0
-"""A new replica that receives nothing for this long is deleted. Its group was either never founded
-or is continuing without it.
+"""A new replica that receives nothing for this long is deleted. Either its Raft group was never
+created, or the group is continuing without this replica.
 """
 STEADY_S: Final = 60.0
-"""After a period without a leader, a replica does not object to any branch for this long. A
-legitimate branch may have been opened in that period, and its announcement may be yet to arrive.
+"""After a period without a leader, a replica waits this long before it objects to another peer's
+claim to have taken over the job. A legitimate branch may have been opened in that period, and the
+branch's announcement may not have arrived yet.
 """
 log = logging.getLogger(__name__)
 
@@ -77,9 +80,11 @@ class Knowledge(Protocol):
     """
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return the job's state, its leader and the age in seconds of its best announcement.
+        """Return the job's state, the job's leader, and the age in seconds of the announcement that
+        reported them.
 
-        Returns None if no announcement of the job is known.
+        If there are rival announcements, the highest-ranking one is used. Returns None if no
+        announcement of the job is known.
         """
 
     def is_final(self, job: JobId) -> bool:
@@ -235,7 +240,8 @@ class QuorumRecovery:
             await trio.sleep(SURVEY_S)
 
     def _led_elsewhere(self) -> bool:
-        """Return whether a leader with all entries committed here has announced itself recently.
+        """Return whether a leader has recently announced the job, and has all entries that this
+        replica has committed.
 
         In that case the job is alive, and this replica was merely replaced or is cut off.
         """
@@ -267,8 +273,8 @@ class QuorumRecovery:
             await trio.sleep(SURVEY_S)
             return
         log.warning(
-            "job %s: a majority of its replicas is gone; it continues from this machine's "
-            "(entry %d of epoch %d)",
+            "job %s: a majority of its replicas is gone; the job continues from this machine's "
+            "replica (entry %d of epoch %d)",
             replica.job.hex()[:8],
             raft_log.last_index,
             raft_log.last_term,
@@ -277,7 +283,8 @@ class QuorumRecovery:
 
 
 def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
-    """Return the Raft term and the number of the latest known announcement of the replica's branch.
+    """Return the Raft term and the sequence number of the latest known announcement for the
+    replica's branch.
 
     If the replica knows of a leader in a later term, return that term and 0.
     """
@@ -301,9 +308,9 @@ def _waiting_message(replica: Replica, verdict: Verdict) -> str:
         case Step.STRICT:
             what = "a strict job waits for a majority of them"
         case Step.FOLLOW:
-            what = f"peer {verdict.opener.peer.hex()[:8]} has the newest copy and is to go on"
+            what = f"peer {verdict.opener.peer.hex()[:8]} has the newest copy and will take over"
         case Step.OPEN:
-            what = "it goes on from the copy here"
+            what = "the job will continue from this machine's copy"
         case _:
             return "a new leader is being elected"
     return f"{len(verdict.missing)} of {len(voters)} replicas can't be reached ({names}): {what}"

@@ -2,13 +2,13 @@
 
 In Raft, a member that hears from its leader ignores requests for votes (section 4.2.3 of Diego
 Ongaro's dissertation). This is known as leader stickiness. But any other message with a higher term
-is still believed, so one faulty member could depose every leader. `raft_loop.py` therefore passes
-each incoming message through this filter, which drops such messages. The filter cannot break Raft's
-guarantees, because Raft already tolerates lost messages.
+still makes a leader step down, so one faulty member could depose every leader. We call such a
+message a challenge. `raft_loop.py` passes each incoming message through this filter, which drops
+challenges. The filter cannot break Raft's guarantees, because Raft already tolerates lost messages.
 
-- A follower drops them for as long as it would refuse a vote, or until its leader reports that it
-  has stepped down.
-- A leader drops them as long as the voters that have not challenged it still form a majority. The
+- A follower drops challenges for as long as it would refuse a vote, or until its leader reports
+  that it has stepped down.
+- A leader drops challenges as long as the voters that have sent none still form a majority. The
   challengers appear silent to the leader, so they are eventually replaced.
 """
 
@@ -29,12 +29,12 @@ class Stickiness:
         self._raft = raft
         self._released_term = 0
         self._challengers: dict[NodeId, int] = {}
-        """The voters that have challenged this member as leader, with the term that it was
-        leading.
+        """Maps each voter that has challenged this member's leadership to the term in which this
+        member was leading at the time.
         """
         self._candidacy: Receive | None = None
-        """A request for votes from the leader's chosen successor. It is held back because it
-        arrived before the leader's own notice that it has stepped down.
+        """A request for votes from the successor that the leader has chosen. The request is held
+        back because it arrived before the leader's notice of having stepped down.
         """
 
     def admits(self, mail: Receive, now_s: float) -> bool:

@@ -7,17 +7,17 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `job_run.py` takes a job from its specification to its outcome.
 - `driver.py` starts the script's process and reads its requests.
 - `producer.py` turns the calls of the script, or of a task, into tasks, and sends the results back.
-- `delivery.py` orders those results and limits how many are on their way.
+- `delivery.py` orders those results and limits how many are in flight.
 - `scheduler.py` connects the job's tasks to the workers on this machine.
 - `ledger.py` knows which tasks exist and which of them are finished.
 - `recorder.py` writes the job's events to its log.
 - `checkpoints.py` serves `grid.checkpoint` and `grid.resume`.
-- `discards.py` deletes the blobs that the script has discarded.
+- `discards.py` deletes the blobs (stored files and objects) that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
 - `tasks/` tracks each task from its declaration to its result.
 - `helpers/` gives tasks to other peers and takes in their results.
 - `output/` records the text and the files that the script produces.
-- `replay/` runs the script again on recorded results after a leader has died.
+- `replay/` restarts the script after a leader has died, and answers its calls from the log.
 - `verify/` checks results for jobs with `--verify`.
 """

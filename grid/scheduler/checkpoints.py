@@ -1,20 +1,24 @@
-"""Serves a script's calls of `grid.resume` and `grid.checkpoint` on the job's leader.
+"""Serves a script's calls of `grid.resume` and `grid.checkpoint` on the job's leader, the peer that
+runs the script.
 
-If the leader dies, its successor runs the script again, on the calls and results in the job's log.
-The log of a long-running script would therefore grow without limit. To prevent that, the script
-calls `grid.resume` before a loop, and saves its state with `grid.checkpoint` in the loop. Each call
-of `grid.resume` begins what we call a *loop*. A checkpoint replaces everything that was recorded
-since its loop began. Earlier events remain, because a restarted script needs them to reach
-`grid.resume` again. `grid.api.checkpoints` is the script's side.
+If the leader dies, its successor runs the script again, and answers its calls with the results in
+the job's log. The log of a long-running script would therefore grow without limit. To prevent that,
+the script calls `grid.resume` before a loop, and saves its state with `grid.checkpoint` in the
+loop. Each call of `grid.resume` begins what we call a *loop*. A checkpoint replaces everything that
+was recorded since its loop began. Earlier events remain, because a restarted script needs them to
+reach `grid.resume` again. `grid.api.checkpoints` is the script's side.
 
-- A checkpoint enters the log after all output that the script wrote before it. Its blobs could
-  never be computed again, so a majority of the log's replicas must have them first.
-- Nothing is deleted before the checkpoint is committed. No blob is deleted while this history of
-  the job is provisional, because a rival branch of the log may still win and need the blob.
+- A checkpoint enters the log after all output that the script wrote before it.
+- A checkpoint may refer to blobs (stored files and objects). They can't be computed again once the
+  earlier events are gone, so a majority of the log's replicas must have them first.
+- Nothing is deleted before the checkpoint is committed. No blob is deleted while the log is
+  provisional, which means that it continues without a majority of its former replicas. Those
+  replicas may have a rival version of the log, which may still win and need the blob.
 - A checkpoint that can't be stored is skipped. The log then keeps growing, but results stay
   correct.
 
-A job without a log uses the base class, which saves nothing and only frees memory and blobs.
+A job without a log uses the base class, `Checkpoints`, which saves nothing and only frees memory
+and blobs.
 """
 
 from __future__ import annotations
@@ -49,11 +53,13 @@ if TYPE_CHECKING:
 
 COPY_S: Final = 60.0
 COPY_BYTES_PER_S: Final = 1e6
-"""The replicas have `COPY_S` plus size / `COPY_BYTES_PER_S` to copy a checkpoint. The rate is that
-of poor Wi-Fi.
+"""The time limit for copying a checkpoint to the replicas is `COPY_S` + size / `COPY_BYTES_PER_S`.
+The rate is that of poor Wi-Fi.
 """
 AGAIN_S: Final = 1.0
-"""The interval at which a wait checks again who the replicas are, or which peers have a blob."""
+"""The interval between retries while we wait for a blob to be copied or fetched. Each retry looks
+up the current replicas and the peers that have the blob.
+"""
 QUIET_LOOKS_MAX: Final = 60
 """After this many failed attempts to fetch a checkpoint's blob, the user is notified of the
 wait.
@@ -64,8 +70,8 @@ class Checkpoints:
     """Serves the checkpoints of one run of a job that has no log."""
 
     files: RecordedFiles | None = None
-    """The script's recorded requests to grid://, which a checkpoint drops too. It is None without a
-    log.
+    """The script's recorded requests to grid://. A checkpoint drops these along with the other
+    events. This is None if the job has no log.
     """
 
     def __init__(
@@ -78,8 +84,8 @@ class Checkpoints:
         """The number of the current loop, or -1 before the first call of `grid.resume`."""
         self._stages = RangeSet()
         self._blobs: list[bytes] = []
-        """`_stages` and `_blobs` existed when the current loop began, so its checkpoints keep
-        them.
+        """`_stages` and `_blobs` are the stages (sets of tasks) and blobs that existed when the
+        current loop began. The loop's checkpoints keep them.
         """
 
     async def serve(
@@ -102,7 +108,7 @@ class Checkpoints:
                 post(
                     wire.Reply(
                         message.id,
-                        error=f"the job's checkpoint can't be kept here: {in_one_line(error)}",
+                        error=f"the job's checkpoint can't be stored here: {in_one_line(error)}",
                     )
                 )
 
@@ -182,7 +188,7 @@ class LoggedCheckpoints(Checkpoints):
                 self._recorder.tell(
                     "resume",
                     "the job waits for a machine that has its checkpoint: "
-                    "switch the missing ones on",
+                    "switch on the machines that are offline",
                 )
             await trio.sleep(AGAIN_S)
 
@@ -191,8 +197,9 @@ class LoggedCheckpoints(Checkpoints):
         next_stage = scheduler.ledger.next_stage
         await self._output.drain()
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
-            # An earlier run got further than this. The output that it showed depends on the
-            # recorded results, so those must be kept.
+            # An earlier run of the script got further than this checkpoint. The output that it
+            # showed depends on the recorded results, so we skip the checkpoint in order to keep
+            # those results.
             return
         sizes, store = self._copies.watched(), self._place.data.store
         blobs = {
@@ -202,11 +209,12 @@ class LoggedCheckpoints(Checkpoints):
         }
         if why := await self._replicate(blobs, len(message.blobs)):
             recorder.tell(
-                "checkpoint", f"a checkpoint was left out, so the job's record grows: {why}"
+                "checkpoint", f"a checkpoint was left out, so the job's log keeps growing: {why}"
             )
             return
         if scheduler.ledger.next_stage != next_stage:
-            # Another thread of the script has made calls while the blobs were being copied.
+            # Another thread of the script has made calls while the blobs were being copied. The
+            # saved state does not cover those calls, so the checkpoint is skipped.
             return
         lengths = recorder.length[1], recorder.length[2]
         self._output.skip_to(lengths)
@@ -228,9 +236,13 @@ class LoggedCheckpoints(Checkpoints):
         if self._loop >= limits.LOOPS_MAX:
             return f"the script has called grid.resume more than {limits.LOOPS_MAX} times"
         if max(count, sum(1 for _ in self._stages)) > limits.CHECKPOINT_BLOBS_MAX:
-            return f"it has more than {limits.CHECKPOINT_BLOBS_MAX} files and stored objects"
-        # Unknown blobs are a problem only if the table of blobs has overflowed. Otherwise the
-        # script has discarded them, or they don't belong to this job.
+            return (
+                f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
+                "and stored objects"
+            )
+        # If this peer's table of blobs is full, an unknown blob may be one that did not fit into
+        # the table, and it could not be copied. Otherwise unknown blobs are harmless: the script
+        # has discarded them, or they don't belong to this job.
         if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():
@@ -243,8 +255,8 @@ class LoggedCheckpoints(Checkpoints):
                         await self._place.data.recover(None, blob)
         if patience.cancelled_caught:
             return "too few machines could keep a copy; grid doctor checks their disks"
-        # Any replica may turn out to be the only survivor, so the slower replicas get as much time
-        # again as the majority took.
+        # Any replica may turn out to be the only survivor, so wait for the slower replicas too.
+        # They get as much extra time as the majority took.
         with trio.move_on_after(AGAIN_S + trio.current_time() - began_s):
             for peer in filter(self._copies.is_up, self._replica.voters):
                 await self._copies.durable(blobs, [peer], math.inf)

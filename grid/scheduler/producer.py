@@ -47,9 +47,10 @@ class Producer:
     def __init__(
         self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None
     ) -> None:
-        """`nested` is True if the process is a task, and False if it is the script. `replayer` is
-        given if the script is running again after a change of leader, and supplies the recorded
-        results.
+        """`nested` is True if the process is a task, and False if it is the script.
+
+        `replayer` is given during a replay, when the script runs again after a change of leader. It
+        supplies the results that the job's log has recorded.
         """
         self._scheduler = scheduler
         self._post = post
@@ -59,7 +60,7 @@ class Producer:
         self._stale: list[int] = []
         """The functions that were defined before the last checkpoint."""
         self._removed = -1
-        """The highest of the process's numbers for a stage that has been removed."""
+        """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
         """The stages that wait for their first page during a replay, by the process's number."""
         self._stages: dict[int, StageState] = {}
@@ -89,8 +90,8 @@ class Producer:
             case wire.Define(fn, name, same):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
                     raise RefusedError(
-                        f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB "
-                        "with what it captured"
+                        f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB, "
+                        "including the values that it captured"
                     )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name)
@@ -115,7 +116,7 @@ class Producer:
                     delivery.consumed(size)
                     self._flush(index)
             case _:
-                raise RefusedError(f"{type(message).__name__} is no message of a producer")
+                raise RefusedError(f"a producer may not send a {type(message).__name__} message")
 
     def number(self, index: int) -> int:
         """Return the process's own number for one of its stages."""
@@ -162,9 +163,11 @@ class Producer:
             or message.stage in self._unopened
         ):
             raise RefusedError(
-                f"stage {message.stage} lacks function {message.fn}, or was opened twice"
+                f"stage {message.stage} uses the undefined function {message.fn}, "
+                "or was opened twice"
             )
-        # Opening is deferred, because only the first segment shows which recorded stage this is.
+        # During a replay, opening is deferred until the first page arrives. The stage must be
+        # matched with a stage in the job's log, and the match depends on its first segment.
         if self._replayer is not None:
             self._unopened[message.stage] = message
         else:
@@ -194,14 +197,16 @@ class Producer:
         if len(message.counts) != len(message.lengths) or sum(message.lengths) != payloads.size_of(
             body
         ):
-            raise RefusedError("a page whose table doesn't match its bytes")
+            raise RefusedError("the segment counts and lengths in a page don't match its body")
         refs = (
             [tuple(map(bytes.fromhex, names)) for names in message.refs]
             if message.refs
             else [()] * len(message.counts)
         )
         if len(refs) != len(message.counts):
-            raise RefusedError("a page whose table doesn't match its bytes")
+            raise RefusedError(
+                f"a page has {len(message.counts)} segments, but lists references for {len(refs)}"
+            )
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
         stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
@@ -239,7 +244,9 @@ class Producer:
         return found
 
     def _throttle(self, stage: StageState) -> None:
-        """Pause the stage's pages above the limits on pending work, and resume them below half."""
+        """Ask the process to stop sending pages for the stage if the pending work exceeds a limit.
+        Ask it to resume once the work is below half of the limits.
+        """
         tasks, size = stage.unsettled, self._scheduler.argument_bytes
         over = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
         low = tasks < limits.TASKS_AHEAD_MAX // 2 and size < limits.ARGUMENT_BYTES_AHEAD_MAX // 2
@@ -272,8 +279,8 @@ class Producer:
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the script which items of two segments are equal. Return False if it can't be
-        asked.
+        """Ask the script which tasks have equal arguments in the segments `old` and `new`. Return
+        False if the script can't be asked.
         """
         if self.closed or self._nested:
             return False
@@ -317,13 +324,14 @@ class Producer:
                 )
             else:
                 self._post(wire.Cancelled(number, lo, hi), b"")
-            # Posting closes this producer if the process is on a peer that has become unreachable.
+            # `_post` closes this producer if the process runs on a peer that has become
+            # unreachable.
             if self.closed:
                 return
 
     def _spill(self) -> None:
-        """Move waiting results into one file, until those in memory take less than half the
-        limit.
+        """Move waiting results into one file, until the results that remain in memory take less
+        than half of the limit.
         """
         data: list[bytes] = []
         items: list[Item] = []
@@ -401,7 +409,7 @@ def post_body(
     assert isinstance(message, wire.Result)
     if isinstance(body, FileSlice) and body.whole:
         # The file can be handed over only if nothing else uses it. Otherwise the process gets a
-        # link.
+        # link to the file.
         mine = body.file.owned and body.file.owners <= 1
         path = body.file.path if mine else spool.link(body.file.path)
         if not mine:

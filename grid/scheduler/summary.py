@@ -4,6 +4,8 @@ The facts come from the scheduler on the peer that leads the job, or from the jo
 on any other peer. This module also compresses a job's outcome and its final description for that
 log.
 
+A *stage* is the set of tasks of one `map`, or the submitted calls of one function.
+
 Users' programs read these objects, so keys may be added but never removed or renamed. Ids are
 written in full, in hexadecimal. This module does no I/O.
 """
@@ -31,10 +33,12 @@ ROW_PEERS_MAX: Final = 8
 SHOWN_BYTES_MAX: Final = 16 << 20
 """`unpack_shown` decompresses at most this many bytes, because the data comes from another peer."""
 OUTCOME_BYTES_MAX: Final = 4 << 20
-"""An outcome is at most this large. A longer list of files could not be passed to a command."""
+"""The size limit of an encoded outcome. Most of an outcome is the list of the job's output files,
+and a longer list could not be passed to a command.
+"""
 STAGES_TOLD_MAX: Final = 200
-"""A command that follows a job gets at most this many stages in each answer. A script that calls
-`map` in a loop may have tens of thousands.
+"""A command that shows a job's progress gets at most this many stages in each answer, because a
+script that calls `map` in a loop may have tens of thousands of stages.
 """
 
 
@@ -106,7 +110,9 @@ def pack_outcome(outcome: Outcome) -> bytes:
     """
     data = codec.encode(outcome)
     if len(data) > OUTCOME_BYTES_MAX:
-        raise ValueError("the names of its files are too long: pack them into an archive")
+        raise ValueError(
+            "the names of the job's files are too long in total: pack the files into an archive"
+        )
     return zlib.compress(data)
 
 
@@ -119,8 +125,8 @@ def unpack_outcome(data: bytes) -> Outcome:
 
 
 def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
-    """Return one entry that sums up all stages which checkpoints have removed, or none if none
-    were.
+    """Return a list with one entry that sums up all stages that checkpoints have removed. The list
+    is empty if no stage was removed.
     """
     stage = {
         "index": first,
@@ -204,7 +210,8 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
     return {
         **{key: shown[key] for key in same},
         "replicas": len(shown["replicas"]),
-        # The caller sets this if two branches of the job's log have both ended.
+        # The caller sets this if the job continued on both sides of a network split and ended on
+        # both.
         "conflict": False,
         "done": sum(stage["done"] for stage in stages),
         "total": sum(stage["total"] for stage in stages),

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 
 class Bundle(msgspec.Struct):
-    """The tasks [lo, hi) of one stage that a worker has received. [lo, at) are already reported."""
+    """The tasks [lo, hi) that a worker has received. The tasks [lo, at) are already reported.
+
+    All tasks belong to one stage, which is one `map` call or the submitted calls of one function.
+    """
 
     number: int
     stage: int
@@ -54,7 +57,9 @@ class WorkerHandle:
         self.blocked = False
         self.gone = False
         self.retired = False
-        """True if the worker was killed for the state of its process, so no task is to blame."""
+        """True if the worker was killed because its process was unfit for further use. The death is
+        then not counted as the failure of a task.
+        """
         self.has_nested_calls = False
         """True once one of the worker's tasks has made grid calls of its own."""
         self.cpus = 1
@@ -84,8 +89,8 @@ class WorkerHandle:
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send a message to the worker without waiting.
 
-        The send buffer stays small, because a worker has only a few bundles and a limited credit
-        for the results of its own calls.
+        The send buffer stays small, because a worker has only a few bundles, and flow control
+        limits the results that it is sent for its own calls.
         """
         try:
             self.child.post(message, body)
@@ -115,8 +120,9 @@ class WorkerHandle:
     ) -> None:
         """Send the worker a bundle, preceded by the stage's function if the worker lacks it.
 
-        `held` is the segment that holds the tasks' pickled arguments. Each task takes `cpus` slots
-        and may start `threads` threads. `checks_late` is passed on in `wire.Run`.
+        `held` holds the pickled arguments of a run of tasks (a segment) that includes the bundle.
+        Each task takes `cpus` slots and may start `threads` threads. `checks_late` is passed on in
+        `wire.Run`, which explains it.
         """
         function, options = stage.function, stage.options
         if not self.bundles:
@@ -170,9 +176,10 @@ class WorkerHandle:
         if not body.whole:
             if body.length <= wire.INLINE_BYTES_MAX:
                 return "", payloads.read(body), False
-            # The worker needs a whole file. Keep the copy for the segment's later bundles.
+            # The arguments are only a part of a file, but the worker needs a whole file, so copy
+            # them. The copy is kept for later bundles from the same segment.
             body = held.body = spool.own(body)
-        # The driver's shared memory can't be opened from the GPU sandbox, so copy it to a file.
+        # The script's shared memory can't be opened from the GPU sandbox, so copy it to a file.
         if self.gpu and isinstance(body.file, SharedFile):
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
@@ -233,8 +240,9 @@ class WorkerHandle:
         """
         if (bundle.number, index) == self._first_task:
             return False
-        # Allocations can be refused only if the task declares a memory size. Python code then
-        # raises an error, but C code often crashes, so any crash of such a task is suspect too.
+        # An allocation can be refused only if the task declares a memory limit. Python code then
+        # raises an error, but C code often crashes. Any crash of a task with a limit may therefore
+        # be due to a leak.
         if failure is not None:
             is_refusal = (
                 failure.type_name.endswith("MemoryError")

@@ -188,7 +188,7 @@ async def test_error_reaches_the_caller(server: Server, method: str) -> None:
 
 
 async def test_unknown_method(server: Server) -> None:
-    with pytest.raises(ControlError, match="knows no 'nosuch'"):
+    with pytest.raises(ControlError, match="has no method 'nosuch'"):
         await ask(server, "nosuch")
 
 

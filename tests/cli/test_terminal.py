@@ -246,7 +246,7 @@ def test_prints_left_out_are_counted(capsys: pytest.CaptureFixture[str]) -> None
     lines = capsys.readouterr().err.splitlines()
     assert (
         lines[200]
-        == "… 10 printed lines left out. One task's: grid logs abcdef01 --task STAGE:INDEX"
+        == "… 10 printed lines left out. To see all output of a task: grid logs abcdef01 --task STAGE:INDEX"
     )
     assert lines[201:] == ["[1:3] y"]
 

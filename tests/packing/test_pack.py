@@ -267,7 +267,7 @@ def test_local_package_holds_too_much_data(desk: Path, monkeypatch: pytest.Monke
     done = packed(desk, "import tools\n")
     assert members(done) == ["job.py", "tools/__init__.py", "tools/small.bin"]
     assert done.notes == [
-        "too large to go along by itself: tools/big.bin; to send it, add --file tools/big.bin"
+        "too large to send automatically: tools/big.bin; to send it, add --file tools/big.bin"
     ]
     write(desk, "tools/large.py", "x = 1\n" * 2000)
     error = refused(desk, "import tools\n")

@@ -182,7 +182,7 @@ def test_files_that_a_shell_script_names_go_along(home: Path) -> None:
 def test_one_line_says_what_was_sent(home: Path) -> None:
     text = "open('config.json'); open(f'data/{1 + 1}.csv'); import os; os.listdir('photos')"
     assert packed(home, text).notes == [
-        "sent along: config.json, photos/ (2 files, 1 kB), data/ (3 files, 1 kB)"
+        "sent with the job: config.json, photos/ (2 files, 1 kB), data/ (3 files, 1 kB)"
     ]
     assert packed(home, "print()").notes == []
 
@@ -196,7 +196,7 @@ def test_folders_that_are_written_to_are_there(home: Path) -> None:
 
 def test_hidden_files_that_are_named_are_told(home: Path) -> None:
     assert packed(home, "import os\nos.path.exists('.secret.json')").notes == [
-        "not sent, for its name begins with a dot: .secret.json: copy it to another name to have it sent"
+        "not sent because its name begins with a dot: .secret.json: copy it to another name to have it sent"
     ]
     text = "def load_dotenv(): pass\nload_dotenv()"
     assert packed(home, text).notes == []
@@ -214,8 +214,8 @@ def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.Mon
     done = packed(home, "open('config.json')\nopen(f'data/{1 + 1}.csv')\nopen('photos/large.jpg')")
     assert members(done) == ["config.json", "data/a.csv", "data/b.csv", "job.py"]
     assert done.notes == [
-        "sent along: config.json, data/*.csv (2 files, 1 kB)",
-        "too large to go along by itself: photos/large.jpg; to send it, add --file photos/large.jpg",
+        "sent with the job: config.json, data/*.csv (2 files, 1 kB)",
+        "too large to send automatically: photos/large.jpg; to send it, add --file photos/large.jpg",
     ]
 
 
@@ -231,7 +231,7 @@ def test_folder_that_is_listed_comes_or_the_job_is_refused(
         error = refused(home, text)
         assert (
             str(error)
-            == "the script asks what is in photos/ (3 files, 5 kB), which is too large to go along by itself"
+            == "the script lists the files in photos/ (3 files, 5 kB), which is too large to send automatically"
         )
         assert error.hint == "grid submit --file photos job.py"
         assert members(packed(home, text, files=["photos"])) == ["job.py", *PHOTOS]
@@ -409,7 +409,7 @@ def test_folder_outside_that_the_script_reads_is_told(desk: Path, text: str) -> 
     write(desk.parent, "data/a.csv")
     notes = packed(desk, f"import glob, os\nfrom pathlib import Path\nprint({text})").notes
     assert notes == [
-        "not sent, for it lies outside the script's folder: ../data; to send it, add --file ../data"
+        "not sent because it lies outside the script's folder: ../data; to send it, add --file ../data"
     ]
 
 
@@ -417,7 +417,7 @@ def test_pattern_in_the_folder_above_is_told(desk: Path) -> None:
     write(desk.parent, "a.csv")
     text = 'import glob\nprint(glob.glob("../*.csv"), glob.glob("../*.none"))'
     assert packed(desk, text).notes == [
-        "not sent, for it lies outside the script's folder: ../*.csv; to send it, add --file '../*.csv'"
+        "not sent because it lies outside the script's folder: ../*.csv; to send it, add --file '../*.csv'"
     ]
     assert packed(desk, text, files=["../*.csv"]).notes == []
 
@@ -433,8 +433,9 @@ def test_file_outside_and_variables_of_the_shell_are_told(
         desk, f'import os\nprint(os.path.exists("../a.csv"), {reads})', env={"PLACE": "y"}
     ).notes
     assert notes == [
-        "not sent, for it lies outside the script's folder: ../a.csv; to send it, add --file ../a.csv",
-        "the script reads SITE, RATE, set here but not for the job: to send it, add --env SITE --env RATE",
+        "not sent because it lies outside the script's folder: ../a.csv; to send it, add --file ../a.csv",
+        "the script reads environment variables that are set here but not for the job: "
+        "SITE, RATE; to send them, add --env SITE --env RATE",
     ]
 
 
@@ -455,8 +456,9 @@ def test_variables_that_are_read_in_other_ways_are_told(
     for name in ("APP_A", "APP_B", "OTHER"):
         monkeypatch.setenv(name, "x")
     notes = packed(desk, f"import os\nprint({text})").notes
-    assert [note for note in notes if "sent along" not in note] == [
-        "the script reads APP_A, APP_B, set here but not for the job: to send it, add --env APP_A --env APP_B"
+    assert [note for note in notes if "sent with the job" not in note] == [
+        "the script reads environment variables that are set here but not for the job: "
+        "APP_A, APP_B; to send them, add --env APP_A --env APP_B"
     ]
 
 

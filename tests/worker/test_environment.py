@@ -240,7 +240,7 @@ async def test_longest_unused_goes_first_but_none_in_use(
 
 async def test_cache_that_cannot_be_made(tmp_path: Path, lock: str) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(EnvironmentFailed, match="no environments can be kept"):
+    with pytest.raises(EnvironmentFailed, match="no environments can be stored"):
         await ensure(lock, python_minor(), tmp_path / "file" / "cache")
 
 

@@ -43,7 +43,9 @@ async def open_files(
     rng: random.Random,
     overseer: Overseer,
 ) -> FileService:
-    """Load this peer's part of the file system from its home, start it, and return it."""
+    """Load this peer's part of the file system from the peer's data folder `home`, start it, and
+    return it.
+    """
 
     def name(peer: PeerId) -> str:
         if peer == mesh.id:
@@ -75,8 +77,10 @@ async def open_files(
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
     """Register the file system's messages with the router, and return its control socket handlers.
 
-    The file system's catalogue of names is replicated with Raft, as jobs' logs are. Both send their
-    Raft messages as `Mail`, so the existing handler is wrapped in one that separates the two.
+    The file system's catalogue of names is replicated with Raft, and so are the logs of jobs. Raft
+    messages of either kind arrive as `Mail`. The router's handler for `Mail` is therefore replaced
+    by one that passes the catalogue's messages to the file system, and all others to the original
+    handler.
     """
     jobs_mail = router.messages[messages.Mail]
     staging = Exchange(home.staging, home.staging)

@@ -1,17 +1,19 @@
 """Spreads announcements of jobs through the grid, and chooses the neighbours to send them to.
 
-A job's leader signs an announcement of the job's state and sends it to its neighbours. Each peer
-verifies a new announcement once, stores it on its board (its table of known jobs), and forwards it
-once. In this way every peer learns which jobs exist and who leads them.
+A job's leader (the peer that runs its script) signs an announcement of the job's state and sends it
+to its neighbours. Each peer verifies a new announcement once, stores it on its board (its table of
+known jobs), and forwards it once. In this way every peer learns which jobs exist and who leads
+them.
 
 Each peer stays connected to up to `limits.NEIGHBOURS` others, which in a small grid is all of them.
-Half are the peers nearest by id, which keeps the graph connected. The rest are random, which keeps
-its paths short.
+Half of the neighbours are the peers nearest by id, which keeps the graph connected. The rest are
+random, which keeps paths through the graph short.
 
 A neighbour may send an outdated announcement, for example from a former leader that has come back.
-It is then sent the announcement that replaced it. After a network split, a job can also have ended
-twice, in two branches (separate histories). A peer that sees both endings makes sure that its
-neighbours hear of both.
+This peer then corrects the neighbour by sending it the current announcement.
+
+During a network split, a job can continue separately on each side, in so-called branches, and end
+in both. A peer that sees both endings makes sure that its neighbours hear of both.
 """
 
 from __future__ import annotations
@@ -90,8 +92,10 @@ class Gossip:
         job = job_id(announcement.spec.payload)
         spec = self.board.spec(job)
         if spec is None:
-            # The job of a revoked member must still be able to end, so a final announcement needs
-            # only a correctly signed chain of certificates. So does this peer's own announcement.
+            # The job of a revoked member must still be able to end. If the announcement says that
+            # the job has ended, we therefore check only the signatures of the submitter's
+            # certificates, and ignore revocation and expiry. The same applies to this peer's own
+            # announcements.
             ending = by is None or announcement.state in FINAL
             check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
             job, spec = open_spec(announcement.spec, check, self.grid)
@@ -121,7 +125,7 @@ class Gossip:
         )
         fresh = self.board.hear(job, spec, announcement, trio.current_time())
         entry = self.board.get(job)
-        # The board is full of more important jobs.
+        # The announcement was not stored, because the board is full of more important jobs.
         if entry is None:
             return
         if fresh and announcement.leader != self.me:
@@ -132,8 +136,9 @@ class Gossip:
                 if peer != by and peer != announcement.leader:
                     self.outgoing.post(peer, announcement)
         if end is not None and end.branch.name != entry.announcement.branch.name:
-            # Another branch's ending has replaced the one that this peer knew. The peers on that
-            # side may never have heard of the replaced ending.
+            # The ending that this peer knew, `end`, has been replaced by that of another branch.
+            # Peers on the other branch's side of the split may never have heard of `end`, so send
+            # it to all neighbours.
             for peer in self.mesh.neighbours():
                 self.outgoing.post(peer, end)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):

@@ -17,8 +17,8 @@ answers, the search starts again at the next announcement or after `RETRY_S`.
 
 - A peer that is not known to be a replica must first prove that it is or was one.
 - A job is reported as removed only after every machine that may still keep it has been asked.
-- After `GIVE_UP_S` without an answer, the question fails. Polls for the output of a job with a
-  replica here don't fail in this way, because that replica keeps answering them.
+- After `GIVE_UP_S` without an answer, the question fails. The exception is a poll (a request that
+  waits for new output) if this peer has a replica of the job, since that replica keeps answering.
 """
 
 from __future__ import annotations
@@ -66,7 +66,9 @@ HOLDERS_ASKED: Final = 8
 replicas.
 """
 HOLDER_POLL_S: Final = 2.0
-"""The longest wait of a poll at a replica. It is short so that a new leader can soon take over."""
+"""The longest time that a poll waits at another peer's replica. It is short, so that polling soon
+moves to the new leader once there is one.
+"""
 STARTED_S: Final = 5.0
 """The time that a peer needs after its start to hear of the jobs that other peers know."""
 ELSEWHERE: Final = frozenset(
@@ -132,8 +134,9 @@ class JobQueries:
             )
             prove(lineage, job, spec, peer)
         except ControlError as error:
-            # A peer that has removed the job has deleted its proof too. Believing it is harmless,
-            # since that only affects which error the user sees.
+            # A peer that has removed the job has deleted its proof too, so its "removed" error is
+            # accepted without proof. That is harmless, since it only affects which error the user
+            # sees.
             if error.code == REMOVED:
                 raise
             return False
@@ -189,8 +192,8 @@ class _Question:
         self._until_s = trio.current_time() + min(
             float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
         )
-        # This maps each leadership (a leader in one epoch) that failed to answer to the time of the
-        # failure.
+        # This maps each leader that failed to answer, identified together with its term of office,
+        # to the time of the failure.
         self._unreached: dict[tuple[Any, ...], float] = {}
         self._error = _unknown(job)
 
@@ -222,7 +225,7 @@ class _Question:
             if waited_s > GIVE_UP_S:
                 why = (
                     self._jobs.why_leaderless(self._job)
-                    or "the machines that keep it can't choose one now"
+                    or "the machines that store the job can't elect a leader at the moment"
                 )
                 raise ControlError(
                     "no-leader", f"no machine runs {hosted.spec.name}: {why}", "see: grid explain"
@@ -244,9 +247,9 @@ class _Question:
             leader, role = self._jobs.names([entry.leader]), "runs" if entry.live else "ran"
             text = (
                 f"neither {leader}, which {role} {entry.spec.name}, nor another machine that "
-                "keeps it can be reached"
+                "stores the job can be reached"
             )
-            hint = "if one of them comes back, so does the job: try again"
+            hint = "try again when one of these machines is back online"
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
 
     def _removed(self, entry: Entry | None) -> ControlError | None:
@@ -260,8 +263,9 @@ class _Question:
         if self._error.code == REMOVED:
             return self._error
         if entry is not None and not entry.live and self._error.code == "unknown-job":
-            # Every peer that was asked says that it doesn't know the job. Older releases keep no
-            # record of removed jobs, and this release doesn't keep such records forever.
+            # Every peer that was asked says that it doesn't know the job. We conclude that the job
+            # was removed, because peers may have no record of a removal: older releases keep none,
+            # and this release doesn't keep them forever.
             text = (
                 f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no "
                 "machine keeps it"
@@ -333,7 +337,9 @@ class _Question:
         return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
 
     async def _unannounced(self) -> Reply | None:
-        """Ask the other connected peers, unless the job's leader has announced it recently."""
+        """Ask the connected peers that are not known to be replicas. This is skipped if the job is
+        running and was announced recently.
+        """
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if _recently_live(entry):
             return None
@@ -433,7 +439,8 @@ class _Question:
             self._error = error
 
     def _prints_lost(self) -> bool:
-        """Return whether the question is for a task's printed text that a replica has said is lost.
+        """Return whether the question asks for a task's printed text, and a replica has answered
+        that the text is lost.
 
         Only the job's leader stores that text, so no other replica needs to be asked.
         """
@@ -442,8 +449,8 @@ class _Question:
     def _current_params(self, replica_wait_s: float | None = None) -> dict[str, Any]:
         """Return the question's parameters, with "wait_s" reduced to the time that is left.
 
-        If `replica_wait_s` is given, the parameters allow a replica to answer, and it waits for at
-        most that long.
+        If `replica_wait_s` is given, the parameters allow a replica to answer in place of the
+        leader, and "wait_s" is at most `replica_wait_s`.
         """
         params = dict(self._params)
         if "wait_s" in params:

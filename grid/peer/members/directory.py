@@ -114,15 +114,15 @@ class Directory:
         }
 
     def is_out(self, machine: lineage.Machine) -> bool:
-        """Return whether all of a machine's chains are revoked."""
+        """Return whether all of a machine's certificate chains are revoked."""
         return all(map(self._roster.amendments.is_revoked, machine.chains))
 
     def resolve(self, known: Mapping[bytes, lineage.Machine], text: str) -> bytes:
-        """Return the key of the machine whose name is `text`, or whose id starts with it.
+        """Return the key of the machine whose name is `text`, or whose id starts with `text`.
 
-        Machines choose their own names, so one could name itself after another's id. A full id
-        therefore takes precedence over names. Any other text that matches several machines that are
-        still members raises ControlError, as does a text that matches no machine.
+        Machines choose their own names, so a machine could take another machine's id as its name. A
+        full id therefore takes precedence over names. Raises ControlError if `text` matches no
+        machine, or several machines that are still members.
         """
         ids = {key: peer_id(key).hex() for key in known}
         found = [key for key in known if ids[key] == text]

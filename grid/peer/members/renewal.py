@@ -1,13 +1,14 @@
 """Keeps this peer's membership from expiring, and keeps its certificate chain short.
 
 A certificate is valid for a year. About once a month, each member signs an *extension* of its own
-membership for another year, and adds it to the roster that all peers share. Peers accept an
-extension only while its signer is still a member. Renewal therefore doesn't depend on the grid's
-founder, and a machine that stays offline for a year loses its membership.
+membership for another year, and adds it to the roster, the list of membership statements that all
+peers share. Peers accept an extension only while its signer is still a member. Renewal therefore
+doesn't depend on the grid's founder, and a machine that stays offline for a year loses its
+membership.
 
 A member's chain is its inviter's chain plus one certificate. If each new member invites the next,
 chains keep growing. A peer with a long chain therefore asks a connected peer with a shorter one,
-normally an admin, for a new certificate. The issuer records in the roster which chain the new one
+normally an admin, for a new certificate. The issuer records in the roster which chain the new chain
 replaces, so the exchange can't be used to escape a revocation. The peer adopts the new chain only
 if it grants the same membership and lasts at least as long.
 """
@@ -53,12 +54,12 @@ log = logging.getLogger(__name__)
 
 
 def worth_asking(own: Chain, other: Chain) -> bool:
-    """Return whether a certificate issued by the holder of `other` would improve on the chain
-    `own`.
+    """Return whether a certificate issued by the holder of the chain `other` would improve on the
+    chain `own`.
 
-    The new chain must be shorter. The issuer must also be an admin, so that this machine doesn't
-    come to depend on one more ordinary member. Once `own` is getting too long, any member that may
-    invite will do.
+    The new chain must be shorter. The issuer must also be an admin, so that this machine's
+    membership doesn't come to depend on yet another ordinary member. If `own` is longer than a
+    quarter of the limit, however, the issuer may be any member that is allowed to invite.
     """
     needed = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
     return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & needed)
@@ -80,7 +81,7 @@ class Renewal:
         member, now_s = self.membership, self.sync.wall_s()
         theirs = member.check(message.chain, now_s)
         if peer_id(theirs.key) != peer or not worth_asking(message.chain, member.chain):
-            raise MembershipError("this peer has no better chain for the one that asks")
+            raise MembershipError("this peer has no better chain to offer to the requesting peer")
         for earlier in self.sync.roster.all(Admitted):
             if (
                 earlier.sponsor == message.chain
@@ -115,8 +116,8 @@ class Renewal:
     def _extend(self) -> None:
         """Sign an extension of this machine's membership if one is due."""
         member, until_s = self.membership, int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
-        # Only this member's own extension is considered. Those of the members earlier in its chain
-        # can't be relied on, since those members may be revoked.
+        # Only this member's own extension is considered. Extensions by the inviters earlier in its
+        # chain can't be relied on, since those inviters may be revoked.
         extended_s = member.amendments.extended.get(member.certificate.subject, 0)
         if until_s > max(extended_s, min(each.expires_s for each in member.chain)) + RENEW_GAIN_S:
             try:
@@ -132,7 +133,7 @@ class Renewal:
             if isinstance(answer, Renewed):
                 self._adopt(codec.decode(answer.chain, Chain))
         except (TransportError, CodecError, MembershipError, OSError, trio.TooSlowError) as error:
-            log.debug("peer %s renewed nothing: %s", peer.hex()[:8], error)
+            log.debug("peer %s did not renew this machine's certificate: %s", peer.hex()[:8], error)
 
     def _adopt(self, chain: Chain) -> None:
         """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""
@@ -140,15 +141,17 @@ class Renewal:
         fresh = member.check(chain, self.sync.wall_s())
         if fresh.subject != member.certificate.subject:
             raise MembershipError(
-                "the renewed certificate is for something else: another key, role or owner"
+                "the renewed certificate is for something else: its key, role or owner differs"
             )
         if (
             expiry_s(chain) < expiry_s(member.chain)
             or fresh.expires_s < member.certificate.expires_s
         ):
             raise MembershipError(
-                f"the renewed chain ends sooner: at {expiry_s(chain)} (its certificate at "
-                f"{fresh.expires_s}), not {expiry_s(member.chain)} ({member.certificate.expires_s})"
+                f"the renewed chain ends sooner than the current one: it expires at "
+                f"{expiry_s(chain)} and its last certificate at "
+                f"{fresh.expires_s}, instead of "
+                f"{expiry_s(member.chain)} and {member.certificate.expires_s}"
             )
         if not worth_asking(member.chain, chain[:-1]):
             raise MembershipError(
@@ -157,4 +160,4 @@ class Renewal:
             )
         member.chain = chain
         self.save()
-        log.debug("the certificate was renewed: %d signatures from the root", len(chain))
+        log.debug("the certificate was renewed, and its chain has %d certificates", len(chain))

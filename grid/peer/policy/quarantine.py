@@ -1,14 +1,15 @@
 """Bars peers that were proven to have returned a wrong result from running further jobs.
 
 With `--verify`, several machines run the same task and sign the hash of their results. If one
-disagrees with the others, the job's leader acts as the judge: it signs a verdict that contains the
-conflicting signatures. That is the *evidence*, and what it proves is a *finding* (see
+machine disagrees with the others, the job's leader (the peer that runs its script) acts as the
+judge: it signs a verdict that contains the conflicting signatures. The signed verdict is the
+*evidence*. A *finding* is the conclusion from it, that a peer has returned a wrong result (see
 `grid.protocol.evidence`).
 
 Each peer verifies new evidence, forwards it once to its connected peers, and saves it so that it
 survives a restart. A finding expires after a fixed time.
 
-The accused peer is barred only from the jobs of the judge's owner (the user to whom that machine
+The accused peer is barred only from the jobs of the judge's owner (the user to whom the judge
 belongs). The author of a script can make any machine's result differ on purpose, so a wider ban
 would let members frame each other.
 """
@@ -32,8 +33,8 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""The number of findings that are kept for this peer's own owner. As many again are kept for all
-other owners together. They typically take 100 KB, and at most 2.5 MB.
+"""The number of findings that are kept for the jobs of this peer's owner. The same number is kept
+for all other owners together. All findings typically take 100 KB, and at most 2.5 MB.
 """
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ class Quarantine:
         """
         identity = self._membership.identity
         verdict = sign(Verdict(task, receipts, int(self._wall_s())), VERDICT_DOMAIN, identity)
-        # This fails if this peer's own certificate has expired.
+        # The evidence is invalid if this peer's own certificate has expired. It is then dropped.
         with suppress(MembershipError):
             self.hear(identity.id, Evidence(verdict, self._membership.chain))
 

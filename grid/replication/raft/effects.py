@@ -53,17 +53,25 @@ class Why(enum.StrEnum):
 
     NOT_LEADER = "not the leader"
     TOO_LARGE = "an entry is too large, or there is none"
+    """A proposal has no payloads, or one of its payloads is too large."""
     NO_OWN_COMMIT = "no entry of the leader's own term is committed yet"
     CHANGE_PENDING = "the last change of members is not committed yet"
     ONE_AT_A_TIME = "voters can be added or removed only one at a time"
     NOT_CAUGHT_UP = "only a learner that has caught up can become a voter"
     NO_CHANGE = "it changes nothing"
+    """The requested configuration equals the current one."""
     BAD_CONFIG = "it is no valid configuration"
+    """The requested configuration is invalid."""
     BAD_SNAPSHOT = "the snapshot is too large, or not of a committed entry after the last one"
+    """The snapshot is too large, or its index is not that of a committed entry after the previous
+    snapshot.
+    """
     HIGHER_TERM = "a higher term began"
     LOST_QUORUM = "a majority was not heard for an election timeout"
     REMOVED = "it is no voter any more"
+    """The leader stepped down because it was removed from the voters."""
     RESIGNED = "it was asked to"
+    """The leader stepped down because of a Resign event."""
 
 
 class _Value(msgspec.Struct, frozen=True, gc=False):
@@ -74,7 +82,9 @@ class _Value(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(_Value, frozen=True):
-    """Time has passed. A Tick is required when a WakeAt is due, and is harmless at other times."""
+    """Time has passed. The caller must send a Tick at the time that the latest WakeAt effect named.
+    A Tick at any other time is harmless.
+    """
 
 
 class Receive(_Value, frozen=True):

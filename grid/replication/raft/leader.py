@@ -5,9 +5,9 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 
 - A leader never overwrites or deletes entries in its log (3.5).
 - It commits an entry by counting copies only if the entry is from its own term (3.6.2). It begins
-  its term with a no-op entry, so that older entries are committed together with that one (6.4).
-- It steps down if a majority has not answered for an election timeout (6.2). The time until then is
-  called its lease.
+  its term with a no-op entry, so that older entries are committed together with the no-op (6.4).
+- It steps down if a majority has not answered for an election timeout (6.2). The time for which it
+  may still lead without a further answer is called its lease.
 - It adds or removes one voter at a time. It first waits until the previous change and an entry from
   its own term are committed (4.1, with the correction published on raft-dev in July 2015).
 - It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
@@ -86,11 +86,13 @@ class LeaderRole(RaftBase):
     # ---- quorum ----
 
     def quorum_until_s(self) -> float:
-        """Return the time at which this leader's lease ends, or -inf if it is not the leader.
+        """Return the time at which this leader's lease ends, or -inf if this member is not the
+        leader.
 
         The lease lasts for one election timeout, counted from when the leader sent the latest
-        message that a majority has answered. The lease only makes a leader stop in time. It is
-        never used to justify a read.
+        message that a majority has answered. The lease only makes a leader step down in time.
+        Unlike in some Raft implementations, it is never used to serve reads without asking a
+        majority.
         """
         if self.role is not Role.LEADER:
             return -math.inf
@@ -103,8 +105,8 @@ class LeaderRole(RaftBase):
     def _check_quorum(self) -> None:
         """Step down if the lease has ended.
 
-        This runs before every event, because after a suspend a message may be handled before the
-        timer.
+        This runs before every event, and not only on the timer. After the machine has been
+        suspended, a message may be handled before the overdue timer fires.
         """
         if self.role is Role.LEADER and self._now_s >= self.quorum_until_s():
             self._become_follower(self.term, None, Why.LOST_QUORUM)
@@ -192,7 +194,8 @@ class LeaderRole(RaftBase):
     def _now_us(self) -> int:
         """Return the time in microseconds, for a follower to echo in its reply.
 
-        The time is rounded down, so that the echo can never extend the lease too far.
+        The lease is counted from the echoed time. Rounding down ensures that the lease is never too
+        long.
         """
         return max(0, math.floor(self._now_s * 1e6))
 
@@ -239,11 +242,14 @@ class LeaderRole(RaftBase):
             self._replicate(sender, progress)
 
     def _refused(self, sender: NodeId, progress: Progress, reply: AppendReply) -> None:
-        """Handle a follower's rejection of entries by probing again from the index that it hints
-        at.
+        """Handle a follower's rejection of entries.
+
+        The leader probes for the last entry on which both logs agree, starting from the hint in the
+        reply.
         """
         if reply.index <= progress.match or progress.mode is Mode.SNAPSHOT:
-            # The rejection is outdated: the logs match there, or a snapshot is being sent.
+            # The rejection is outdated: the logs are known to match at the rejected index, or a
+            # snapshot is being sent.
             return
         if reply.index != progress.next - 1 and (
             progress.mode is Mode.PROBE or reply.index >= progress.next
@@ -269,8 +275,8 @@ class LeaderRole(RaftBase):
                 self._become_follower(self.term, None, Why.REMOVED)
 
     def _committable(self, index: int) -> bool:
-        """Return whether the entry is from this term, and so may be committed by counting
-        (3.6.2).
+        """Return whether the entry is from this term. Only such an entry may be committed by
+        counting its copies (3.6.2).
         """
         return self.log.term_at(index) == self.term
 

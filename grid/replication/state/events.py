@@ -94,8 +94,8 @@ class RangeDone(Event, tag=4, frozen=True):
     elapsed_us: int = 0
     turn: int = -1
     """The position of task `lo` in the order in which the script receives results. The other tasks
-    follow it directly. A replay sets this to repeat an earlier position, and -1 means the next free
-    position.
+    of the range take the following positions. A replay sets this field in order to reuse a position
+    from the earlier run. The default, -1, means the next free position.
     """
     blobs: tuple[tuple[int, tuple[Stored, ...]], ...] = ()
     """The blobs that these tasks stored and that their results may refer to, listed by the task's
@@ -139,8 +139,8 @@ class Redo(Event, tag=7, frozen=True):
 class Discarded(Event, tag=25, frozen=True):
     """The script has discarded blobs that tasks stored. Each item is (stage, task, blob hash).
 
-    The tasks still count as done. The job's state keeps each such blob with a `size` of 0, which
-    means that none of its bytes are needed.
+    The tasks still count as done. The job's state keeps the entry for each such blob, but sets its
+    `size` to 0 to show that its bytes are not needed.
     """
 
     blobs: tuple[tuple[int, int, bytes], ...]
@@ -179,11 +179,12 @@ class Told(Event, tag=10, frozen=True):
 
 
 class Confirmed(Event, tag=11, frozen=True):
-    """This history of the job is confirmed, so all of its output may be shown.
+    """This copy of the job's log is confirmed as the valid one, so all of its output may be shown.
 
-    Machines that continue a job after losing the majority of the log's copies hold back its output.
-    Their leader logs this event when enough of the missing machines have joined, or when it has
-    waited for them long enough.
+    If a majority of the machines with the log is lost, the survivors continue the job but hold back
+    its output, because the missing machines may be running the job too. The survivors' leader logs
+    this event when enough of the missing machines have joined it, or when it has waited for them
+    long enough.
     """
 
 
@@ -191,10 +192,12 @@ class Checkpointed(Event, tag=20, frozen=True):
     """The script has saved its `state`, so a replay can start here and skip the earlier stages."""
 
     loop: int
-    """The number of the `grid.resume` loop that saved the state."""
+    """The number of the loop that saved the state. Each call of `grid.resume` in the script begins
+    a new loop.
+    """
     stages: tuple[tuple[int, int], ...]
-    """The ranges of the stages that are kept, together with the stages that their tasks created.
-    All other stages are dropped.
+    """The ranges of the stages that are kept. Stages that their tasks created are kept too, and all
+    other stages are dropped.
     """
     lengths: tuple[int, int]
     """The lengths of stdout and stderr at the checkpoint."""
@@ -229,8 +232,9 @@ class Noted(Event, tag=30, frozen=True):
 class Needed(Event, tag=31, frozen=True):
     """The job requires these features of peergrid, and all machines that hold its log have them.
 
-    This is a separate event type, and not a `Noted`, on purpose. An older release that does not
-    know about required features cannot decode it, and so stops following the log.
+    This is deliberately a separate event type, and not a `Noted`. An older release that does not
+    know about required features cannot decode the event. It therefore stops following the log,
+    instead of ignoring the requirement.
     """
 
     needs: features.Names

@@ -1,18 +1,19 @@
 """Chooses tasks for a peer so that tasks run where their large inputs already are.
 
-The job's leader uses this module, through `placement.py`, for tasks that read large blobs. The
-method is delay scheduling (Zaharia et al., 2010): a peer may be left idle for a short time if
-another peer has the data.
+The job's leader (the peer that hands out its tasks) uses this module, through `placement.py`, for
+tasks that read large blobs. A blob is a stored file or object. The method is delay scheduling
+(Zaharia et al., 2010): a peer may be left idle for a short time if another peer has the data.
 
-- A peer first gets the tasks for which it has about as much of the data as any other peer. Next, it
+- A peer first gets the tasks for which no other peer has significantly more of the input. Next, it
   gets the tasks that read little data.
-- It gets any other task only if moving the data is faster than waiting for a peer that has the
-  data, or if it has already been idle for as long as the move would take. No task therefore waits
-  for ever.
+- A peer gets any other task only if moving the data is faster than waiting for a peer that has the
+  data, or if it has already been idle for as long as the move would take. The second condition
+  ensures that no task waits forever.
 - A task is placed only once. If it returns to the queue because it was lost or late, any peer may
   run it.
 
-This module does no I/O, and takes the time as an argument.
+Tasks are grouped in stages, such as the tasks of one `map` call. This module does no I/O, and takes
+the time as an argument.
 """
 
 from __future__ import annotations
@@ -29,12 +30,13 @@ from grid.ipc.ranges import Range, RangeSet
 MOVE_BYTES_MIN: Final = 1 << 20
 """Smaller amounts of data are ignored. Moving them is as fast as handing a task to another peer."""
 DELAY_S_MAX: Final = 10.0
-"""A slot is left idle for at most this long. The link may be faster than it was measured to be, or
-the peer with the data may be stuck.
+"""A peer waits for at most this long before it gets a task whose data is elsewhere. The limit is
+needed because the network may be faster than it was measured to be, or the peer with the data may
+be stuck.
 """
 READS_MAX: Final = 1 << 18
-"""This many reads are remembered for one job, in about 50 MB. Further tasks run in any free
-slot.
+"""The most `Read` records that are remembered for one job. They take about 50 MB. Further tasks run
+on any free peer, wherever their data is.
 """
 
 
@@ -71,7 +73,7 @@ class _Stage:
     bound: RangeSet = field(default_factory=RangeSet)
     """The keys of `tasks`, as ranges."""
     near: dict[PeerId, RangeSet] = field(default_factory=dict)
-    """The tasks for which each peer has about as much of the data as any other peer."""
+    """Maps each peer to the tasks for which no other peer has significantly more of the input."""
     refused_s: dict[PeerId, float] = field(default_factory=dict)
     """The time since which each peer has asked for tasks without getting any."""
 
@@ -87,8 +89,8 @@ class Locality:
         self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]
     ) -> None:
         self.retry_s = math.inf
-        """The earliest time at which a refused peer will have waited long enough. The caller resets
-        it to infinity after it has offered the tasks again.
+        """The earliest time at which a peer that was refused a task will have waited long enough to
+        get it. The caller resets this to infinity after it has offered the tasks again.
         """
         self._holders = holders
         self._bytes_per_s = bytes_per_s
@@ -105,7 +107,8 @@ class Locality:
     def declare(self, index: int, reads: Sequence[Read], now_s: float) -> None:
         """Note which blobs the new tasks of stage `index` will read.
 
-        A blob that several tasks read whole is moved only once, so its size is split among them.
+        If several tasks read the whole of one blob, the blob is moved only once, so each task is
+        charged an equal share of its size.
         """
         readers = Counter(read.blob for read in reads if read.whole)
         by_task: dict[int, list[tuple[bytes, int]]] = {}

@@ -1,11 +1,12 @@
 """Sends a job's tasks to the peers that already have their large inputs.
 
-This module runs on the job's leader. It keeps track of which peers have which blobs. It asks
-`locality.py` to choose tasks, both for the leader's own workers and for other peers that request
-tasks. `locality.py` may leave a peer waiting for a while, so this module also offers the tasks
-again when that time is over.
+This module runs on the job's leader, the peer that hands out the tasks. It keeps track of which
+peers have which blobs (stored files and objects). It asks `locality.py` to choose tasks, both for
+the leader's own workers and for other peers that request tasks. `locality.py` may leave a peer
+waiting for a while, so this module also offers the tasks again when that time is over.
 
-Stages whose tasks read no large blob bypass all of this.
+A stage (a set of tasks, such as those of one `map` call) bypasses this module if its tasks read no
+large blob.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 BLOBS_WATCHED_MAX = 1 << 16
-"""The holders of this many blobs are remembered, in about 20 MB."""
+"""The most blobs whose locations are remembered. The table takes about 20 MB."""
 LOST_MAX = 1024
-"""This many disconnected peers are remembered. Asking a forgotten one for a blob only wastes
-time.
+"""The most disconnected peers that are remembered. A peer that drops off this list may be asked for
+a blob again, which wastes time but does no harm.
 """
 
 
@@ -116,7 +117,9 @@ class Placement:
                 for peer in filter(None, holders):
                     self.holds(PeerId(bytes.fromhex(peer)), found[-1].blob)
         except ValueError as error:
-            raise RefusedError(f"a page doesn't say what its tasks read: {error}") from None
+            raise RefusedError(
+                f"the list of blobs that the tasks read is invalid: {error}"
+            ) from None
         self.locality.declare(stage, found, trio.current_time())
         if stage in self.locality:
             self._runner.queue.placed[stage] = self._choose_here
@@ -173,14 +176,17 @@ class Placement:
         return self._speculator.typical_s(stage) or local_s or 0.0
 
     def _release(self, stage: int) -> None:
-        """Let the queue hand out the stage in its usual order, if no task is left to place."""
+        """If the stage has no task left to place, let the queue hand out its tasks in the usual
+        order.
+        """
         if stage not in self.locality:
             self._runner.queue.placed.pop(stage, None)
 
     def sweep(self) -> None:
-        """Forget the tasks that were settled without being placed. Call this once per heartbeat.
+        """Forget the tasks that ended without being placed. Call this once per heartbeat.
 
-        Such tasks were cancelled, or got their result from an earlier leader's record.
+        Such tasks were cancelled, or got the result that an earlier leader had recorded in the
+        job's log.
         """
         ledger = self._scheduler.ledger
         for stage in self.locality.stages():

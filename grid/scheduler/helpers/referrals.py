@@ -1,9 +1,10 @@
 """Chooses the busy peers to which a job's leader refers an idle peer.
 
-When the leader has no queued tasks left, it answers a request for tasks with the names of
-*holders*, which are peers that hold more tasks than they can run at once. If it always named the
-busiest holder, all idle peers would ask that one at the same time. So it names each holder only
-about as often as the holder has tasks to give, however many peers are idle.
+The leader is the peer that hands out the job's tasks. When it has no queued tasks left, it answers
+a request for tasks with the names of *holders*, which are peers that hold more tasks than they can
+run at once. If the leader always named the busiest holder, all idle peers would ask that holder at
+the same time. The leader therefore names each holder only about as often as the holder has tasks to
+give, no matter how many peers are idle.
 
 This module does no I/O, and takes the time as an argument.
 """
@@ -36,9 +37,9 @@ class Referrals:
     keeps asking the same few holders and needs few connections, but it still finds any holder that
     has far more tasks.
 
-    The number of spare tasks comes from the holder's last heartbeat. It is halved each time that
-    the holder is named first, as if the idle peer had taken half. The halving is undone by the next
-    heartbeat, or after `REFERRAL_S`.
+    The number of spare tasks comes from the holder's last heartbeat. That number is halved each
+    time the holder is an idle peer's top recommendation, as if the idle peer had taken half of the
+    tasks. The halving is undone by the next heartbeat, or after `REFERRAL_S`.
     """
 
     def __init__(self, surplus: Callable[[PeerId], int]) -> None:
@@ -47,8 +48,8 @@ class Referrals:
         self._holders: dict[PeerId, int] = {}
         """The holders, each with the last 64 bits of its id."""
         self._named: dict[PeerId, tuple[float, int]] = {}
-        """The holders that were named first recently, each with the first such time and the
-        count.
+        """Maps each holder that was recently a top recommendation to the time when that first
+        happened, and to the number of times that it has happened.
         """
 
     def heard(self, peer: PeerId) -> None:
@@ -89,8 +90,8 @@ class Referrals:
 
 
 def _favour(pair: int) -> float:
-    """Return the factor, from 1 to `FAVOUR_MAX`, for the XOR of two ids. Few pairs get a high
-    one.
+    """Return the factor, from 1 to `FAVOUR_MAX`, for the XOR of two peer ids. Only a few pairs of
+    peers get a high factor.
     """
     mixed = (pair * MIX & MASK) >> 32
     return FAVOUR_MAX / (1 + (FAVOUR_MAX - 1) * mixed / (1 << 32))

@@ -1,14 +1,15 @@
 """Computes a key for each submitted call in a segment, without unpickling anything.
 
-A *segment* holds the pickled arguments of consecutive calls, which are its *items*. When a script
-runs again after its leader has died, it may group the same calls into different segments. To match
-the calls anyway, an item's *key* is defined as the digest that a segment with only that item would
-have.
+A *segment* holds the pickled arguments of consecutive calls, which are its *items*. If the machine
+that runs a script dies, the script runs again elsewhere, and its calls are matched with those of
+the first run. The second run may group the same calls into different segments. To match the calls
+anyway, an item's *key* is defined as the digest of a segment that holds only that item.
 
-Two properties are stored for a whole segment, and must be attributed to single items:
+Two properties are stored once for a whole segment, so they must be attributed to the individual
+items:
 
-- A flag says whether any item refers to blobs. If it is set, each item gets two keys, one with the
-  flag and one without it.
+- A flag says whether any item refers to blobs (stored files and objects). It doesn't say which
+  item. If the flag is set, each item therefore gets two keys, one with the flag and one without it.
 - A table holds the classes that any item uses. It becomes part of the key only for items that refer
   to the table.
 
@@ -64,12 +65,14 @@ def _split(view: memoryview) -> Iterator[Keys]:
     start = tables + BUFFER.size * buffers
     at = start + classes_length
     if at > len(view):
-        raise NotItemsError(f"the segment's tables end at byte {at} of {len(view)}")
+        raise NotItemsError(f"the segment's tables end at byte {at}, but it has {len(view)} bytes")
     classes = bytes(view[start:at])
     areas: list[memoryview] = []
     for offset, length in BUFFER.iter_unpack(view[tables:start]):
         if offset + length > len(view):
-            raise NotItemsError(f"a buffer ends at byte {offset + length} of {len(view)}")
+            raise NotItemsError(
+                f"a buffer ends at byte {offset + length}, but the segment has {len(view)} bytes"
+            )
         areas.append(view[offset : offset + length])
     area = 0
     for length, count, own in CHUNK.iter_unpack(view[HEAD.size : tables]):

@@ -1,20 +1,21 @@
 """Delivers results to a restarted script in the order in which the earlier run got them.
 
-A script that takes results as they finish may choose its next call by which result came first. To
-repeat its calls after its leader has died, it must see the same order again. The job's log
-therefore gives each such result a *turn*, which is a number that grows as results are recorded
-(`grid.replication.state.job_state`).
+A script that takes results as they finish may choose its next call by which result came first. If
+the script is restarted because its machine has died, it must see the same order in order to repeat
+its calls. The job's log therefore gives each such result a *turn*, which is its position in the
+order of delivery (`grid.replication.state.job_state`).
 
-- A result waits until every lower turn has been delivered or struck off. This normally ends,
-  because a deterministic script makes all those calls again, and lost results are computed again.
-- A result without a turn is new. It waits until all turns are over.
+- A result waits until every lower turn has been delivered or struck off (marked as not coming). The
+  wait normally ends, because a deterministic script makes all the earlier calls again, and lost
+  results are computed again.
+- A result without a turn is new. It waits until no recorded turn is left.
 - The turns of tasks that the script cancels are struck off.
-- If the script takes another course, some turns never arrive. The `Replayer` calls `give_up` when
-  results are waiting but nothing is running or making progress. From then on, all results pass at
-  once.
+- If the script makes different calls than before, some turns never arrive. The `Replayer` calls
+  `give_up` when results are waiting but nothing is running or making progress. From then on,
+  results are delivered without waiting.
 
-For example, if turn 1 arrives before turn 0, `offer` first returns nothing, and then returns both
-results. This module does no I/O and reads no clock.
+For example, if turn 1 arrives before turn 0, the first call of `offer` returns nothing, and the
+second returns both results. This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ class Offer(NamedTuple, Generic[T]):
 class Order(Generic[T]):
     """Holds results back until it is their turn.
 
-    Stages and tasks have their numbers from the current run, and `place` maps them to turns.
+    Tasks are identified by their stage (such as one `map` call) and their index in it, both as
+    numbered in the current run. `place` maps tasks to turns.
     """
 
     def __init__(self, turns: RangeSet) -> None:
@@ -54,7 +56,7 @@ class Order(Generic[T]):
 
     @property
     def over(self) -> bool:
-        """True if no turn is left, so that all results pass at once."""
+        """True if no turn is left, so that results are delivered without waiting."""
         return not self._expected
 
     @property

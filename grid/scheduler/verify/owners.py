@@ -1,9 +1,11 @@
 """Decides which machines count as one owner when `--verify` compares their results.
 
-Verification needs agreement among different owners, but a member that may invite others can invent
-any number of owners. Such a member therefore counts as one owner together with everyone that it has
-invited, directly or indirectly. The exceptions are the inviters that the job has to trust anyway:
-admins, the job's owner, and the owner of the peer that leads the job.
+An owner stands for one person's machines. Verification needs agreement among different owners, but
+a member that may invite others can invent any number of owners. Such a member therefore counts as
+one owner together with everyone that it has invited, directly or indirectly.
+
+This rule does not apply to the inviters that the job has to trust anyway: admins, the job's owner,
+and the owner of the peer that runs the job's script.
 
 This module does no I/O.
 """
@@ -23,8 +25,8 @@ class Owners:
     def __init__(self, trusted: Container[bytes]) -> None:
         self._trusted = trusted
         self._counted: dict[bytes, bytes] = {}
-        """The first answer that was given for each owner. It keeps one owner's machines together,
-        even if different members invited them.
+        """Maps each owner to the owner that it was first counted as. Reusing that answer keeps one
+        owner's machines together, even if different members invited them.
         """
 
     def of(self, chain: Chain) -> bytes:

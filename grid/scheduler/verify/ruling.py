@@ -2,16 +2,19 @@
 
 A difference does not prove a lie, because the task may not be deterministic. So the `Validator`
 first has the task *probed*: the task runs again while the worker watches whether it reads the
-clock, random numbers and the like. The validator then passes all runs to `rule`, as votes.
+clock, random numbers and the like. The validator then passes all runs to `rule`, as votes. Votes
+are counted by owner (the person to whom a machine belongs), and the *quorum* is the number of
+owners that must agree.
 
-- If the job's leader can run the task, it is the *referee*, and no result but its own is ever
-  chosen. The leader runs the script, so it has to be trusted anyway. No number of colluding peers
-  can therefore outvote or frame an honest peer.
+- If the job's leader can run the task, it is the *referee*, and only its result can be chosen. The
+  leader runs the script, so it has to be trusted anyway. With a referee, colluding peers cannot
+  outvote or frame an honest peer, however many they are.
 - A peer has lied only if all of the following hold. A quorum of owners agrees on another result.
   That result was produced both by an ordinary run and by a probe. None of the agreeing probes saw
   the task read anything that varies. And the difference is not of a kind that honest machines
   produce.
-- A task that fails on one machine and succeeds on another is never taken for a lie.
+- If a task fails on one machine and succeeds on another, neither machine is considered to have
+  lied.
 
 This module does no I/O.
 """
@@ -28,15 +31,17 @@ from grid.ipc.verification import READS
 from grid.scheduler.verify.differences import DRIFT
 
 FAILS: Final = "it fails on some machines, or in different ways"
-UNSTEADY: Final = "each run gives another result"
+UNSTEADY: Final = "each run gives a different result"
 SETTINGS: Final = (
     "it reads its machine's own files, time zone or environment, or changes a global variable"
 )
 DOUBTS: Final = ("", DRIFT, SETTINGS)
-"""The causes that leave a difference in doubt. The empty string means that no cause was found. The
-other two apply to so many tasks that they would excuse most lies. They spare a peer the quarantine,
-but the peer loses its trust, and the job fails if it has already used unchecked results of that
-peer.
+"""The causes of a difference that neither prove a lie nor rule one out.
+
+The empty string means that no cause was found. DRIFT and SETTINGS apply to so many tasks that they
+would excuse most lies. A peer whose result differs for one of these two causes is not quarantined
+(barred from the owner's jobs). But the job stops trusting the peer, and fails if it has already
+used unchecked results from that peer.
 """
 
 
@@ -65,7 +70,7 @@ class Basis(enum.StrEnum):
     AGREED = "checked"
     """A quorum of owners agrees on the result."""
     TRUSTED = "trusted"
-    """The result comes from a trusted peer, and was not drawn for a check."""
+    """The result comes from a trusted peer, and was not selected for a random check."""
     OWN = "own"
     """The task can't be checked, and it ran on the leader or on a machine of the job's owner."""
     VARIES = "varying"
@@ -81,9 +86,13 @@ class Ruling(NamedTuple):
     witnesses: Sequence[Vote]
     """The votes for the result that counts. The first vote supplies the result."""
     dissent: Sequence[tuple[Vote, str]] = ()
-    """The other votes, each with an honest cause for its difference, or "" if none was found."""
+    """The votes for other results. Each comes with an innocent explanation for the difference, or
+    with "" if none was found.
+    """
     proven: bool = False
-    """True if the evidence is strong enough to treat dissent without a cause as a lie."""
+    """True if the evidence is strong enough to treat a dissenting vote as a lie when it has no
+    innocent explanation.
+    """
 
 
 def count_owners(votes: Iterable[Vote]) -> int:
@@ -101,8 +110,8 @@ def rule(
     """Return the ruling on a disputed task, or None if another run is needed.
 
     `votes` lists the most trusted peers first. `referee` is the leader if it can run the task, and
-    None otherwise. `final` is True if there is no other peer to ask. `explain` returns an honest
-    cause for the difference between two results, or "".
+    None otherwise. `final` is True if there is no other peer to ask. `explain` returns an innocent
+    explanation for the difference between two results, or "".
     """
     probes = sorted((vote for vote in votes if vote.probed), key=lambda vote: vote.peer != referee)
     if not probes or referee not in (None, probes[0].peer):
@@ -126,7 +135,9 @@ def rule(
     )
 
     def cause(vote: Vote) -> str:
-        """Return an honest cause for the difference between `vote` and the best result, or ""."""
+        """Return an innocent explanation for the difference between `vote` and the best result, or
+        "".
+        """
         if best.failed or vote.failed:
             return FAILS
         seen = (
@@ -159,8 +170,8 @@ def rule(
     if referee and (final or all(why not in DOUBTS for _, why in dissent)):
         contradicted = against >= quorum and not all(why for _, why in dissent)
         return Ruling(Basis.CONTRADICTED if contradicted else Basis.VARIES, [best], dissent)
-    # Without a referee, `best` may come from a liar. One peer's claim that the task varies is
-    # therefore not enough.
+    # Without a referee, `best` may come from a liar, who could claim that the task varies in order
+    # to get its result accepted. One peer's claim is therefore not enough.
     varying = (vote for vote in probes if vote.reads or vote not in steady)
     close = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
     if final and (best.failed or count_owners(varying) >= quorum or all(close)):

@@ -1,5 +1,7 @@
 """Low-level file operations for the blob store and for other code that must survive disk faults.
 
+A blob is an immutable file that is named by the hash of its content.
+
 Every operation that may fail goes through the `Disk` interface. `RealDisk` calls the operating
 system. Tests and simulations substitute a disk that tears writes, fails or fills up.
 
@@ -150,7 +152,8 @@ def write_file(
 
 def replace_file(disk: Disk, path: Path, data: bytes, mode: int = FILE_MODE) -> None:
     """Create or replace a file atomically, and make the change survive a power cut."""
-    # The name is fixed, so that the next attempt removes the file that a killed one has left.
+    # The temporary name is always the same. If a process is killed here, the next call therefore
+    # removes the file that was left behind.
     temporary = path.with_name(f"{path.name}.new")
     unlink_quietly(disk, temporary)
     write_file(disk, temporary, (data,), sync=True, mode=mode)
@@ -161,8 +164,8 @@ def replace_file(disk: Disk, path: Path, data: bytes, mode: int = FILE_MODE) -> 
 def hash_file(disk: Disk, path: Path) -> BlobId:
     """Return the BLAKE3 hash of a file.
 
-    The file is read rather than mapped, so a bad sector or a shrinking file cannot crash the
-    process.
+    The file is read rather than mapped into memory. With a mapping, a bad sector or a shrinking
+    file would crash the process.
     """
     hasher = blake3()
     fd = disk.open(path, os.O_RDONLY)
@@ -226,8 +229,8 @@ def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync
     try:
         if move:
             disk.replace(path, temp)
-            # `chmod` would follow a symbolic link. The check is made after the rename, when no
-            # other process can swap the file.
+            # Check that this is a regular file, because `chmod` would follow a symbolic link. The
+            # check comes after the rename, when no other process can swap the file.
             _check_regular(temp, size)
             os.chmod(temp, FILE_MODE)
             found = hash_mapped(temp, size)
@@ -250,7 +253,7 @@ def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync
 def _check_regular(path: Path, size: int) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size != size:
-        raise ValueError("the file changed while it was stored")
+        raise ValueError("the file changed while it was being stored")
 
 
 def _copy_hashed(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
@@ -277,7 +280,7 @@ def _read_exactly(disk: Disk, fd: int, offset: int, length: int) -> bytes:
     while len(data) < length:
         more = disk.pread(fd, length - len(data), offset + len(data))
         if not more:
-            raise OSError(errno.EIO, "file is shorter than it was")
+            raise OSError(errno.EIO, "the file is shorter than expected")
         data += more
     return data
 

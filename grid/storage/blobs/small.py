@@ -1,13 +1,15 @@
 """Keeps the blob store's small blobs in memory, or packed together in larger files.
 
+A blob is an immutable piece of data that is named by its hash.
+
 A job can produce a million small blobs, and a file for each would be too expensive. Small blobs
 that need not survive a restart are therefore kept in memory. When the memory limit is reached, the
 least recently used blobs are spilled: they are written together into one file, called a pack.
 
 - The store spills whenever memory use, including the overhead of each entry, is above
   `memory_bytes_max`.
-- A pack is written once and never changed. It is deleted with its last blob, or at the next start
-  of the process.
+- A pack is written once and never changed. It is deleted when all of its blobs have been removed,
+  or at the next start of the process.
 - A blob is hashed again whenever it is read from a pack. A damaged blob is never returned.
 
 The caller, `BlobStore`, does the accounting of disk space. The methods here return the number of
@@ -33,10 +35,10 @@ OVERHEAD_BYTES = 256
 slots.
 """
 COMPACT_LIVE_FRACTION_MAX = 0.5
-"""The largest share of a pack that may still be in use for `compact` to rewrite the pack."""
+"""`compact` rewrites a pack only if at most this fraction of the pack is still in use."""
 COMPACT_PACKS_MAX = 8
-"""The number of packs that one call of `compact` rewrites. It holds at most 32 MiB of their blobs
-in memory.
+"""The most packs that one call of `compact` rewrites. With this limit, the call holds at most 32
+MiB of blobs in memory.
 """
 
 

@@ -54,8 +54,8 @@ from grid.storage.blobs.writer import Writer
 RESTART = "restart"
 """The owner name under which the store pins all blobs that it finds when it starts."""
 UNWANTED_MAX = 1024
-"""The number of blobs that `trim` remembers in order to try deleting them again at its next call. A
-deletion can fail because a blob is pinned briefly while it is flushed to the disk.
+"""The most blobs that `trim` remembers after failing to delete them, so that its next call can try
+again. A deletion can fail because a blob is pinned briefly while it is flushed to the disk.
 """
 READ_BYTES_MAX = 16 << 20
 """The largest range that `read` returns. Other peers request at most 1 MiB at a time."""
@@ -72,7 +72,8 @@ class _Entry:
 
     def __init__(self, size: int, *, small: bool, stamp: int | None = None) -> None:
         self.size = size
-        # A small blob is in memory or in a pack, and has no file of its own.
+        # A small blob has no file of its own. It is in memory or in a pack, which is a file that
+        # holds many small blobs.
         self.small = small
         self.stamp = stamp
         self.durable = False
@@ -154,7 +155,9 @@ class BlobStore:
         """
         data = b"".join(buffers)
         if len(data) > SMALL_BYTES_MAX:
-            raise ValueError(f"{len(data)} bytes are no small blob")
+            raise ValueError(
+                f"{len(data)} bytes is too large for a small blob (the limit is {SMALL_BYTES_MAX})"
+            )
         blob = blob_id(data)
         entry = self._entries.get(blob)
         if entry is not None and not entry.small and not self._unchanged(blob, entry):
@@ -214,7 +217,7 @@ class BlobStore:
         Raises StoreFull or OSError, and ValueError if `size` is out of range.
         """
         if not 0 <= size <= BLOB_BYTES_MAX:
-            raise ValueError(f"no blob has {size} bytes")
+            raise ValueError(f"a blob's size must be from 0 to {BLOB_BYTES_MAX} bytes, not {size}")
         if blob in self.writing:
             raise RuntimeError(f"blob {blob.hex()[:12]} has a writer already")
         room, taken = self._room, allocated(size)
@@ -283,7 +286,10 @@ class BlobStore:
             raise BlobMissing(blob.hex())
         size = self._entries[blob].size
         if offset < 0 or not 0 <= length <= READ_BYTES_MAX or offset + length > size:
-            raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
+            raise ValueError(
+                f"the range [{offset}, {offset + length}) is too long or lies outside "
+                f"the blob, which has {size} bytes"
+            )
         self._touch(blob)
         data = self.read_now(blob)
         if data is not None:
@@ -372,8 +378,8 @@ class BlobStore:
     def extend_quota(self, more_bytes: int) -> None:
         """Raise the quota by `more_bytes`, or lower it if the number is negative.
 
-        The `grid://` file system calls this for its blobs, because they count against a separate
-        quota.
+        The `grid://` file system keeps its blobs in this store, but has a quota of its own. It
+        raises the store's quota by their size, so that they take no space away from other blobs.
         """
         self._room.quota_bytes += more_bytes
 

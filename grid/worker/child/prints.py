@@ -31,7 +31,7 @@ TASK_PRINT_BYTES_MAX: Final = 1 << 20
 """The most output that is copied for one task. More would drown out the other tasks' output."""
 
 TOO_MUCH: Final = (
-    b"\n[this task printed more than 1 MiB: the rest is dropped here, stdout has it]\n"
+    b"\n[this task printed more than 1 MiB: the rest is dropped here; see the job's stdout]\n"
 )
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
@@ -68,17 +68,19 @@ class Prints:
         self._out: io.TextIOWrapper | None = None
         self._err: io.TextIOWrapper | None = None
         self.noted = False
-        """True if the file's contents are known to come from the running task."""
+        """True if the contents of the stdout file are known to come from the running task."""
         self._held = b""
-        """The output that was moved from the file to memory before a subprocess started."""
+        """The output that was moved from the stdout file to memory before a subprocess started."""
         self._shared = False
         """True if a subprocess has started since the file was last emptied."""
         self._base = 0
-        """The offset in the file of the first byte that has not been taken."""
+        """The offset in the stdout file of the first byte that `take` has not returned yet."""
         self._copied = 0
-        """The number of untaken bytes that have already been copied to the daemon."""
+        """The number of bytes that have been copied to the daemon, but not yet returned by
+        `take`.
+        """
         self._seen = 0
-        """The number of untaken bytes at the previous call of `tick`."""
+        """The value of `size` at the previous call of `tick`."""
         self.touched: Callable[[], None] = lambda: None
         """A callback for when a task closes `sys.stdout` or `sys.stderr`."""
         path = os.path.join(setup.spool, f"stdout-{os.getpid()}-{time.monotonic_ns()}")
@@ -87,7 +89,7 @@ class Prints:
         )
         os.unlink(path)
         os.dup2(self._file, 1)
-        # A buffer in C's stdout would hold a task's output back until some later task.
+        # If the C library buffered stdout, one task's output could appear during a later task.
         processes.unbuffer_c_stdout()
         os.register_at_fork(before=self._starting, after_in_child=_restore)
         for name in ("os.system", "subprocess.Popen._execute_child"):
@@ -195,8 +197,9 @@ class Prints:
     def tick(self) -> None:
         """Send copies of pending output. The worker's background thread calls this regularly.
 
-        If the daemon keeps no log, stdout is copied only once it has waited for a whole interval.
-        Output of short tasks is then not copied at all, because it arrives with their results.
+        If the daemon keeps no log of the job, output on stdout is copied only if it was already
+        pending at the previous call. The output of short tasks is therefore never copied. It needs
+        no copy, because it soon arrives with the tasks' results.
         """
         with self._lock:
             size, before = self.size, self._seen
@@ -266,7 +269,9 @@ class _Raw(io.BufferedIOBase):
         return len(copy)
 
     def flush(self) -> None:
-        """Do nothing, or a task that flushes after each character would send a message for each."""
+        """Do nothing. Otherwise a task that flushes after each character would send one message per
+        character.
+        """
 
     def fileno(self) -> int:
         return self._fd
@@ -291,7 +296,9 @@ def errors_of(fd: int) -> str:
 
 
 def _restore() -> None:
-    """Give a process that a task has forked plain streams, which write to descriptors 1 and 2."""
+    """Replace the capturing streams with plain ones that write to descriptors 1 and 2. This runs in
+    each process that a task forks.
+    """
     for name, fd in (("stdout", 1), ("stderr", 2)):
         raw = io.FileIO(fd, "w", closefd=False)
         stream = io.TextIOWrapper(raw, "utf-8", errors_of(fd), write_through=True)

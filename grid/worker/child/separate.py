@@ -1,8 +1,8 @@
 """Reports a worker's results in a form that can be compared, for jobs that run with `--verify`.
 
 Verification runs a task on several machines and compares the bytes of its results. The normal
-`Reporter` pickles consecutive results together into one segment, so a result's bytes depend on the
-neighbouring tasks. The reporter here removes that dependence.
+`Reporter` pickles consecutive results together into one buffer, called a segment, so a result's
+bytes depend on the neighbouring tasks. `SeparateReporter` removes that dependence.
 
 - Each result is pickled separately. Small, self-contained pickles may still share a segment.
 - A result gets a segment of its own if it is large, or if it comes with classes, buffers, files or
@@ -72,17 +72,21 @@ class SeparateReporter(Reporter):
                 self.flush()
 
     def flush(self, now_ns: int = 0, printed: bool = True) -> None:
-        # Never collect output here. The timing of a flush must not affect the bytes of a result.
+        # Never collect printed output here, because the timing of a flush must not affect the bytes
+        # of a result.
         super().flush(now_ns, printed=False)
 
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)
-        # Warn every time, because printed output may be dropped on its way to the user.
+        # The files that the task left in /tmp or the home folder are not returned, so warn the
+        # user. The warning is repeated for each task, because printed output may be dropped on its
+        # way to the user.
         if any(change.kind == LEFTOVER and change.before for change in found):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
-            # This notice names the machine, and only a worker's first task produces it. It would
-            # make results differ, so it is printed instead.
+            # The notice about a write outside the job's folder is normally part of the result. It
+            # names the machine, and only a worker's first task produces it, so it would make
+            # results differ. It is therefore printed instead.
             if change.kind == OUTSIDE:
                 self._session.channel.send(
                     wire.Print(self._run.stage, index, 2),

@@ -5,9 +5,10 @@ calls `ensure`, which has uv build a virtual environment from the lock. Jobs wit
 share one read-only environment.
 
 - An environment is built under a temporary name, and renamed when it is complete.
-- A file lock allows only one build at a time in each cache folder, even across processes.
+- A file lock, called the build lock, allows only one build at a time in each cache folder, even
+  across processes.
 - A build can continue after its job has ended, so that the next job with those packages benefits.
-- Each environment has a marker file. Its users hold a shared file lock on the marker, which
+- Each environment has a marker file. Jobs hold a shared file lock on the marker, which
   prevents the environment from being evicted while a job runs in it.
 """
 
@@ -57,11 +58,14 @@ uv fails within seconds.
 LOCK_POLL_S: Final = 0.1
 """The interval between attempts to take the build lock while another build holds it."""
 NOT_FOR_WORKERS: Final = ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")
-"""The script's environment variables that its workers are started without. Workers receive the
-script's current import path and warning filters instead, and have no terminal for a prompt.
+"""The environment variables that workers do not inherit from the script. The first two are
+unnecessary, because workers receive the script's current import path and warning filters.
+PYTHONINSPECT would open a prompt, and workers have no terminal.
 """
 REFUSED: Final = "# refused: "
-"""The prefix of a lock that can't be installed anywhere. The rest of the line gives the reason."""
+"""A lock text that starts with this prefix marks packages that can't be installed on any machine.
+The rest of the line gives the reason.
+"""
 
 
 class _Lease:
@@ -204,9 +208,10 @@ async def ensure(
     If a `nursery` is given, a build that has started runs there and survives the caller's
     cancellation. Otherwise cancellation kills the build. Raises EnvironmentFailed if it fails.
     """
-    # The version is untrusted, and uv would execute it if it were a path.
+    # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
+    # file.
     if not re.fullmatch(r"3\.[0-9]{1,2}", python):
-        raise EnvironmentFailed(f"{python[:40]!r} is no version of Python")
+        raise EnvironmentFailed(f"{python[:40]!r} is not a valid version of Python")
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
     cache_dir = _folder(cache_dir)
@@ -222,8 +227,8 @@ async def ensure(
         with held:
             try:
                 found.append(await _install(lock_text, python, cache_dir, key, installer))
-            # The error belongs to the caller, which may have been cancelled. It must not reach the
-            # nursery.
+            # The error is passed to the caller of `ensure`, if that has not been cancelled. Raising
+            # it here would cancel all other tasks in the nursery.
             except Exception as error:
                 found.append(error)
             done.set()
@@ -257,7 +262,7 @@ def _folder(path: Path) -> Path:
         path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise EnvironmentFailed(
-            f"no environments can be kept in {path}: {error.strerror}"
+            f"no environments can be stored in {path}: {error.strerror}"
         ) from error
     return Path(os.path.abspath(path))
 
@@ -319,8 +324,9 @@ async def _build(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
             )
             install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
-            # Install our own packages first. uv starts the environment's Python, which could run
-            # untrusted code once the lock's packages are installed.
+            # Install OWN_PACKAGES first. This step runs outside the sandbox, and uv starts the
+            # environment's Python, which could run untrusted code if the job's packages were
+            # already installed.
             if python != python_minor():
                 # This import is late because it would add 10 ms to every start of the daemon.
                 from importlib import metadata
@@ -330,8 +336,9 @@ async def _build(
             if lock_text.strip() and installer is not None:
                 await installer.install(lock_text, venv)
             elif lock_text.strip():
-                # The lock is complete, so uv resolves nothing and checks every hash. Compile now,
-                # because the environment will be read-only and can't cache bytecode later.
+                # The lock lists every package, so uv resolves no dependencies and checks every
+                # hash. Compile the bytecode now, because the environment will be read-only and
+                # can't cache it later.
                 await run_uv(
                     work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock)
                 )
@@ -363,8 +370,8 @@ async def _interpreter(folder: Path, python: str) -> str:
     except EnvironmentFailed:
         pass
     advice = (
-        f"the job needs Python {python}, this peer runs {python_minor()}: "
-        f"install it there with: uv python install {python}"
+        f"the job needs Python {python}, but this peer runs {python_minor()}: "
+        f"install Python {python} on the peer with: uv python install {python}"
     )
     if os.environ.get("UV_PYTHON_DOWNLOADS") == "never":
         raise EnvironmentFailed(advice)
@@ -374,7 +381,7 @@ async def _interpreter(folder: Path, python: str) -> str:
             return (await run_uv(folder, *find)).strip()
         except EnvironmentFailed as error:
             raise EnvironmentFailed(f"{advice} ({error})") from None
-    raise EnvironmentFailed(f"{advice} (to fetch it took longer than {INSTALL_S_MAX:.0f} s)")
+    raise EnvironmentFailed(f"{advice} (the download took longer than {INSTALL_S_MAX:.0f} s)")
 
 
 def _freeze(folder: Path) -> None:

@@ -19,8 +19,8 @@ privileges. There are three layers:
    enforce those limits between two measurements.
 
 **The invariant.** A job can write only to its own folders and to folders that the owner has shared
-as writable. The daemon treats everything in them as untrusted, and never relies on a job's
-cooperation to measure or to stop it.
+as writable. The daemon treats everything in those folders as untrusted. It never relies on a job's
+cooperation in order to measure or stop the job.
 
 **An example.** A task imports numpy, writes /tmp/out.csv and then opens ~/.ssh/id_rsa. The import
 works, because the job's packages are mounted read-only. The CSV file lands in the job's folder on

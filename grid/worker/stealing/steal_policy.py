@@ -1,7 +1,7 @@
 """Decides when a machine with spare capacity asks for tasks, and which machine it asks.
 
-`Helper` reports events to a `StealPolicy`, and calls `next` to learn which request to send. The
-policy follows these rules:
+`Helper`, the part of the daemon that runs other machines' tasks, reports events to a `StealPolicy`.
+It calls `next` to learn which request to send. The policy follows these rules:
 
 - Each job has at most one request in flight.
 - Requests go to the job's leader, the peer that runs its script. A leader with no tasks left may
@@ -43,7 +43,9 @@ class _Source:
 
 @dataclass(frozen=True, slots=True)
 class Ask:
-    """A decision to ask the peer `victim` for enough tasks of `job` to fill `slots` slots."""
+    """A decision to ask the peer `victim` for enough tasks of `job` to fill `slots` slots. A slot
+    is a unit of capacity, by default one core.
+    """
 
     job: JobId
     victim: PeerId
@@ -89,9 +91,11 @@ class StealPolicy:
             self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """Raise the longest backoff to `most_s`, as the leader requested in its refusal.
+        """Raise the limit on the backoff to `most_s`, as a peer asked when it refused a request for
+        tasks.
 
-        The request is ignored if it came from any other peer.
+        Only the job's leader may raise the limit, so the call does nothing if another peer was
+        asked.
         """
         source = self._sources.get(job)
         if source is not None and source.asked_leader:

@@ -87,7 +87,7 @@ def test_script_with_files_beside_it(peer: Peer) -> None:
     assert "given" in expected
     done = peer("submit", script, *arguments)
     runs(done, expected)
-    assert "sent along: " in done.err
+    assert "sent with the job: " in done.err
     runs(peer("submit", "--file", "photos", "--file", "data", script, *arguments), expected)
 
 

@@ -82,7 +82,7 @@ def lines(text: str, folder: Path) -> list[str]:
     return [
         line
         for line in text.replace(f"{folder}{os.sep}", "").splitlines()
-        if not line.startswith(("job ", "job.py failed with", "this machine", "sent along"))
+        if not line.startswith(("job ", "job.py failed with", "this machine", "sent with the job"))
     ]
 
 

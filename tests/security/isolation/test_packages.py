@@ -44,7 +44,7 @@ def test_lock_names_packages_and_nothing_else(line: str) -> None:
 
 
 async def test_python_is_a_version_and_no_program(tmp_path: Path) -> None:
-    with pytest.raises(EnvironmentFailed, match="no version of Python"):
+    with pytest.raises(EnvironmentFailed, match="not a valid version of Python"):
         await ensure("", "/bin/true", tmp_path)
 
 
