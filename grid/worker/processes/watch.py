@@ -403,7 +403,7 @@ class Watch:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
                 if self._limits.cores and not capacity.allowed_cores(thread) <= cores:
                     raise self._error(
-                        f"took other cores than the {len(cores)} that it may use", "--cores N"
+                        f"took other cores, outside its allowed set of {len(cores)}", "--cores N"
                     )
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
