@@ -52,7 +52,7 @@ MEET_S: Final = 30.0
 ALONE_S: Final = 30.0
 """The wait before a scan, which gives multicast and the saved addresses time to find a peer."""
 ASK_AGAIN_S: Final = 600.0
-"""The pause between two scans. A scan of 254 addresses takes about three minutes."""
+"""The pause between two scans. A scan of 254 addresses itself takes about three minutes."""
 PREFIX_MIN: Final = 24
 """A scan of a larger network covers only the /24 that contains this machine's address."""
 PORTS_MAX: Final = 2
@@ -72,9 +72,9 @@ class Discovery:
     ) -> None:
         """Prepare discovery for a peer that listens at `listening`.
 
-        `unknown` is called with each announced address of this grid at which no other member
-        answers. The caller can then check whether a clone of this machine, with the same key, runs
-        there.
+        `unknown` is called with each address that was announced for this grid but at which no other
+        member answers. The caller can then check whether a clone of this machine, with the same
+        key, runs at that address.
         """
         self._unknown = unknown
         self._host, self._port = listening
@@ -170,7 +170,7 @@ class Discovery:
         try:
             return await trio.to_thread.run_sync(start)
         except (OSError, Error) as error:
-            log.debug("this peer can't be announced in its network: %s", error)
+            log.debug("this peer can't be announced on the local network: %s", error)
             return None
 
     def _is_near(self, host: str) -> bool:

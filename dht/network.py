@@ -27,7 +27,9 @@ from dht.address import Address as Address
 DATAGRAM_BYTES_MAX = 1_400
 """The size of the largest datagram. It avoids fragmentation on Ethernet, PPPoE and WireGuard."""
 RECEIVE_BUFFER_BYTES = 2_048
-"""The buffer exceeds every valid datagram. A longer datagram is truncated and then rejected."""
+"""The size of the buffer for one datagram, which exceeds that of every valid datagram. A datagram
+that doesn't fit is truncated and then rejected.
+"""
 SOCKET_BUFFER_BYTES = 1 << 20
 """The size of the kernel's UDP buffers, which must hold a burst of replies while the peer is
 busy.
@@ -112,8 +114,8 @@ class RealDatagramSocket:
             except OSError as error:
                 if error.errno == errno.EBADF:
                     raise trio.ClosedResourceError from None
-                # This is an ICMP error for an earlier datagram. The sender of that datagram will
-                # notice the missing reply anyway.
+                # This is an ICMP error for a datagram that we sent earlier. It can be ignored,
+                # because the code that sent the datagram will notice the missing reply.
                 continue
             with contextlib.suppress(OSError):
                 self._receive_waiting()

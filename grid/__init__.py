@@ -20,7 +20,8 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from grid import platform  # noqa: F401 - first, because on Windows it ends the program with advice
+# This import comes first, because on Windows it exits with advice before other imports can fail.
+from grid import platform  # noqa: F401
 from grid.api.settings.modules import watch
 
 __version__ = "0.2.0"
@@ -138,10 +139,10 @@ def __getattr__(name: str) -> Any:
 
 
 def _finish() -> None:
-    """Wait for unfinished calls and close the process's session, if it has one.
+    """Wait for unfinished calls, and close this process's connection to the grid, if it has one.
 
-    Exit handlers run in reverse order of registration. This one is registered at import, so it runs
-    after the script's own handlers, which may still use the grid.
+    Exit handlers run in reverse order of registration. This handler is registered at import, so it
+    runs after the script's own handlers, which may still use the grid.
     """
     current = sys.modules.get("grid.api.session.current")
     if current is not None and current.attached() is not None:
@@ -151,7 +152,7 @@ def _finish() -> None:
 
 
 def _imported(module: Any) -> None:
-    """Register the grid with joblib or Dask if `module`, which was just imported, is their core."""
+    """Register the grid as a backend if the newly imported `module` is joblib's or Dask's core."""
     if module.__name__ in ("joblib.parallel", "dask.base"):
         importlib.import_module("grid.data.hooks").register(module)
 

@@ -3,7 +3,7 @@ r"""Encodes and decodes msgpack, with support for strings that are not valid UTF
 A Python string can contain surrogate code points, which UTF-8 cannot encode. For example,
 `os.fsdecode(b"caf\\xe9")` returns "caf\\udce9" for a file name from an old archive. Such strings
 can appear in any file name, argument or error message, but msgpack allows only UTF-8. This module
-therefore encodes such a string as a msgpack extension, and does the same for a map that has such a
+therefore encodes such a string as a msgpack extension, and does the same for a map with such a
 key. Every other value is encoded by msgspec directly, at its full speed.
 
 The daemon uses this module through `grid.protocol.codec`. The processes that run users' code use it
@@ -99,7 +99,7 @@ def _from_extension(code: int, data: memoryview) -> Any:
         return str(data, "utf-8", "surrogatepass")
     if code == MAP:
         return dict(_any.decode(data))
-    raise ValueError(f"no extension has the code {code}")
+    raise ValueError(f"the msgpack extension code {code} is unknown")
 
 
 _any: Final[msgspec.msgpack.Decoder[Any]] = msgspec.msgpack.Decoder(ext_hook=_from_extension)

@@ -1,7 +1,9 @@
 """A cache of other members' verified certificate chains, indexed by public key.
 
-A DHT datagram is too small to carry its sender's chain. Peers exchange certificates once, and the
-DHT then looks up the sender of each datagram here.
+A chain proves that a key belongs to a member. It leads from the grid's root key, through the
+members that invited each other, to that key. A DHT datagram is too small to carry its sender's
+chain. Peers therefore exchange certificates once, and the DHT then looks up the sender of each
+datagram in this cache.
 
 - A chain is stored only after it has been verified from the root. Certificates can arrive a few at
   a time, and each is verified once.
@@ -27,8 +29,8 @@ from dht.core.membership import (
 KEYS_MAX = 4_096
 """The most chains in the cache. Each takes about 200 B, because chains share their prefixes."""
 FORMER_MAX = 256
-"""The most chains of revoked or expired keys. They are cached separately, because the chain of a
-valid member can contain such a key.
+"""The most chains of revoked or expired keys. Such a key may have signed the certificate of a
+member that is still valid, so its chain is kept, in a separate cache.
 """
 
 
@@ -87,7 +89,7 @@ class Trust:
                     raise MembershipError("a certificate in the chain is missing")
                 above = found
             if len(above) >= CHAIN_LENGTH_MAX:
-                raise MembershipError(f"a chain of over {CHAIN_LENGTH_MAX} certificates")
+                raise MembershipError(f"the chain has more than {CHAIN_LENGTH_MAX} certificates")
             parent = above[-1] if above else None
             verify_link(self._membership.grid, parent, certificate)
             self._keep((*above, certificate), now_s)

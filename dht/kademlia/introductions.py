@@ -71,7 +71,7 @@ class Introductions:
         while (going_on := self._going_on.get(contact.id)) is not None:
             await going_on.over.wait()
             if going_on.failed:
-                raise Unanswered("the peer did not answer another task either")
+                raise Unanswered("a concurrent introduction to the same peer has just failed")
             if self.trust.member(contact.key, self._clock()) is not None:
                 return
         introduction = self._going_on[contact.id] = _Introduction()
@@ -80,7 +80,7 @@ class Introductions:
                 # Confirm the address with a small datagram before sending certificates to it.
                 found = await self.rpc.probe(contact.address)
                 if found.id != contact.id:
-                    raise Unanswered("another peer is at that address")
+                    raise Unanswered("a different peer answered at the contact's address")
             await self.push(contact, self._membership.chain)
             await self.pull(contact, contact.key)
         except Unanswered:
@@ -91,8 +91,9 @@ class Introductions:
             introduction.over.set()
 
     async def push(self, contact: Contact, chain: Sequence[Certificate]) -> None:
-        """Send `chain` to a contact. Raises `Unanswered` unless it accepts this peer as a
-        member.
+        """Send `chain` to a contact.
+
+        Raises `Unanswered` unless the contact accepts this peer as a member.
         """
         for start in range(0, len(chain), CERTIFICATES_MAX):
             hello = Hello(tuple(chain[start : start + CERTIFICATES_MAX]), contact.key)
@@ -100,7 +101,7 @@ class Introductions:
             if packet.kind == Kind.ANSWER and start == 0:
                 self._learn(packet.body)
         if packet.kind != Kind.ANSWER:
-            raise Unanswered("the peer does not take us for a member")
+            raise Unanswered("the peer does not accept this peer as a member")
 
     def _learn(self, body: bytes) -> int:
         """Store the certificates in a `Welcome` and return the full length of their chain.
@@ -112,18 +113,19 @@ class Introductions:
             self.trust.learn(welcome.certificates, self._clock())
         except (CodecError, MembershipError) as error:
             self.rpc.counters["bad_certificate"] += 1
-            raise Unanswered(f"a stranger: {error}") from None
+            raise Unanswered(f"the peer did not prove that it is a member: {error}") from None
         return welcome.length
 
     async def pull(self, contact: Contact, key: bytes) -> None:
-        """Fetch the chain of `key` from a contact, unless it is already known. Raises
-        `Unanswered`.
+        """Fetch the chain of `key` from a contact, unless the chain is already known.
+
+        Raises `Unanswered` if the contact doesn't supply a valid chain.
         """
         offset = 0
         while self.trust.member(key, self._clock()) is None:
             packet = await self.rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
             if packet.kind != Kind.ANSWER:
-                raise Unanswered("the peer does not take us for a member")
+                raise Unanswered("the peer does not accept this peer as a member")
             offset += CERTIFICATES_MAX
             if self._learn(packet.body) <= offset and self.trust.member(key, self._clock()) is None:
-                raise Unanswered("no certificate")
+                raise Unanswered("the peer sent no valid certificate chain for the requested key")

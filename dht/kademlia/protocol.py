@@ -5,7 +5,7 @@
 requests and raise `Unanswered` on failure.
 
 - Only members of the grid get answers, and only their answers are used.
-- A contact enters the routing table when it has answered a request, or has sent one with a token
+- A contact enters the routing table when it has answered a request, or sent a request with a token
   that proves its address. A report from another peer is not enough.
 - A contact is removed after three consecutive unanswered requests (misses), or when it announces
   its shutdown.
@@ -58,20 +58,20 @@ from dht.network import Address
 K = 20
 """The number of contacts in a bucket and in an answer (k in the Kademlia paper)."""
 MISSES_MAX = 3
-"""The number of consecutive misses after which a contact is removed. With 10 % packet loss, a live
-contact misses twice in a row about once in some ten thousand pings, so two would be too few.
+"""The number of consecutive misses after which a contact is removed. Two would be too few: with 10
+% packet loss, a live contact would be removed about once in ten thousand pings.
 """
 INTRODUCTIONS_MAX = 2
 """The most times that one call resends our certificates to a peer that has forgotten them."""
 SUSPECTS_MAX = 256
 """The most contacts in the queue for a ping that checks whether they are still alive."""
 NAMED_MAX = 256
-"""The most contacts in the queue of those that other peers reported and that await a first ping."""
+"""The most contacts that other peers have reported and that are queued for a first ping."""
 GONE_MAX = 512
 GONE_S = 10.0
 """After a contact has failed or left, other peers' reports of it are ignored for this long."""
 CLAIMS_MAX = 64
-"""The most addresses in the queue of those that peers have advertised and that await a test."""
+"""The most addresses that peers have advertised as their own and that are queued for a test."""
 PAGE_OVERHEAD_BYTES = 16
 VALUE_CONTACTS_MAX = 8
 """The most contacts on the first page of an answer to a request for records."""
@@ -85,8 +85,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     """The request handlers and calls of one node. Call `attach` before using it.
 
     `source` is this peer's own contact, and `clock` returns the Unix time. The queues `suspects`,
-    `claims` and `named` hold contacts that `dht.kademlia.upkeep` must ping, and `attention` wakes
-    it.
+    `claims` and `named` hold contacts that `dht.kademlia.upkeep` must ping. Setting the event
+    `attention` wakes the upkeep task.
     """
 
     def __init__(
@@ -204,8 +204,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.left.discard(self._gone_s.popitem(last=False)[0])
 
     def _meet(self, contact: Contact) -> None:
-        """Schedule a ping for a contact that another peer reported, if the table has room for
-        it.
+        """Schedule a ping for a contact that another peer reported, if the routing table has room
+        for the contact.
         """
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
         gone_s = self._gone_s.get(contact.id, float("-inf"))
@@ -230,8 +230,8 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     def handle(self, sender: Contact, kind: Kind, packet: Packet) -> tuple[Kind, bytes] | None:
         """Return the kind and body of the answer to a request, or None if it needs no answer.
 
-        The caller has verified the sender's signature and address. This method checks its
-        membership.
+        The caller has verified the sender's signature and address. This method checks that the
+        sender is a member.
         """
         if kind is Kind.HELLO:
             return self.rpc_hello(sender, decode(packet.body, Hello))
@@ -260,11 +260,11 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
                 return encode(self.rpc_store(sender, decode(body, Store)))
             case Kind.INFO:
                 return self.rpc_info(sender)
-        raise CodecError(f"not a request: {kind!r}")
+        raise CodecError(f"a datagram of kind {kind!r} is not a request")
 
     def rpc_hello(self, sender: Contact, hello: Hello) -> tuple[Kind, bytes]:
-        """Store the sender's certificates and, if it is a member, return the chain that it
-        wants.
+        """Store the sender's certificates. If the sender is a member, return the requested part of
+        the certificate chain that it asks for.
         """
         try:
             self.introductions.trust.learn(hello.certificates, self.clock())
@@ -358,7 +358,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     async def _call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
         if contact.id == self.source_node.id:
-            raise Unanswered("that is this peer itself")
+            raise Unanswered("the contact is this peer itself")
         if self.introductions.trust.member(contact.key, self.clock()) is None:
             await self.introductions.introduce(contact)
         for _ in range(INTRODUCTIONS_MAX):
@@ -366,7 +366,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             if packet.kind == Kind.ANSWER:
                 return packet.body
             await self.introductions.introduce(contact)
-        raise Unanswered("the peer does not take us for a member")
+        raise Unanswered("the peer does not accept this peer as a member")
 
     async def _ask_for(self, contact: Contact, kind: Kind, body: Struct, type_: type[T]) -> T:
         answer = await self.call(contact, kind, encode(body))
@@ -374,7 +374,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             return decode(answer, type_)
         except CodecError as error:
             self.rpc.counters["malformed"] += 1
-            raise Unanswered(f"a malformed answer: {error}") from None
+            raise Unanswered(f"the peer's answer is malformed: {error}") from None
 
     async def call_ping(self, node_to_ask: Contact) -> None:
         await self.call(node_to_ask, Kind.PING, encode(Ping(self.advertise)))

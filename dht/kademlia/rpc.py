@@ -51,18 +51,20 @@ from dht.supervision import log_fault
 WAITS_S = (0.15, 0.2, 0.35)
 """The minimum timeout after each transmission. A request fails after 0.7 s at the earliest."""
 RTTS_PER_WAIT = 2.0
-"""The first timeout is at least this many round-trip times. The others are scaled equally."""
+"""The first timeout is at least this many round-trip times. If that lengthens the first timeout,
+the later timeouts grow by the same factor.
+"""
 RTT_S_MAX = 2.0
 """Round-trip samples are capped, so that a peer that delays its answers cannot inflate timeouts
 without limit.
 """
 LATE_S = 0.1
-"""If a timeout fires this much too late, this process was busy or suspended. The answer may already
-be in the socket's buffer, so the wait is repeated once.
+"""If a timeout fires this many seconds late, this process was busy or suspended. The answer may
+already be in the socket's buffer, so the wait is repeated once.
 """
 RETRIES_MAX = 2
-"""The most times that one request is repeated with a new address token. A correct peer never
-demands more.
+"""The most times that one request is repeated because the receiver demands a new address token. A
+correct peer never demands more repetitions.
 """
 REQUESTS_MAX = 512
 """The most outgoing requests in flight. Further callers wait."""
@@ -120,7 +122,9 @@ class Rpc:
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
         self.is_known: Callable[[bytes], bool] = lambda key: False
-        """A cheap test of whether a key belongs to a member. It only selects the rate limit."""
+        """A cheap test of whether a key belongs to a member. It is used only to select a rate
+        limit.
+        """
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()
         self.versions_seen: Counter[int] = Counter()
@@ -275,7 +279,10 @@ class Rpc:
         return contact
 
     async def ask(self, contact: Contact, kind: Kind, body: bytes) -> Packet:
-        """Send a request and return the answer, of kind `ANSWER` or `WHO`. Raises `Unanswered`."""
+        """Send a request and return the answer. Raises `Unanswered`.
+
+        The answer's kind is `ANSWER`, or `WHO` if the contact doesn't know this peer as a member.
+        """
         _, packet = await self._exchange(contact, contact.address, kind, body)
         return packet
 

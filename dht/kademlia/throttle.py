@@ -1,10 +1,10 @@
-"""Rate limits for incoming DHT requests, which `dht.kademlia.rpc` applies before it verifies them.
+"""Rate limits that `dht.kademlia.rpc` applies to incoming DHT requests before verifying them.
 
 Verifying a signature and signing the answer are most of a request's cost, so the limits must apply
-first. At that point, the sender's key is only a claim. The only cheap evidence is an address token,
+first. At that point, the sender's key is unverified. The only cheap evidence is an address token,
 which shows that the sender receives datagrams at its source address (see `dht.core.tokens`).
 
-- Members and strangers (senders with unknown keys) have separate token buckets. A flood from
+- Members and strangers (senders with unknown keys) have separate allowances. A flood from
   strangers therefore cannot use up a member's allowance, even if it comes from the member's
   machine.
 - A request that has a member's key, but lacks a token or comes from a new address, gets a small
@@ -19,22 +19,24 @@ from dht.core.rates import Buckets, source_of
 from dht.network import Address
 
 MEMBER = (1_000.0, 4_000)
-"""The limit for a member at its known address. One lookup sends it between 1 and 65 requests."""
+"""The limit for a member at its known address. One lookup by that member sends this peer between 1
+and 65 requests.
+"""
 NEWCOMER = (10.0, 50)
-"""The limit for unconfirmed requests with one member's key. Two suffice to confirm a new
-address.
+"""The limit for requests that have one member's key but lack a token or come from a new address. A
+member needs only two such requests to confirm a new address.
 """
 SOCKET = (20.0, 100)
 """The limit for strangers at one host and port. An exchange of certificates takes 2 to 8
 requests.
 """
 SOURCE = (200.0, 1_000)
-"""The limit for strangers at one host, which may be a whole lab that starts up behind one
-address.
+"""The limit for strangers at one IP address. It is high because a whole lab may share that address
+and start its machines at once.
 """
 STRANGERS = (500.0, 2_000)
-"""The limit for all strangers with a token, and separately for all without. Each group can use
-about 7 % of a core.
+"""The limit for all strangers that have a token. A separate limit of the same size applies to all
+strangers without a token. At this limit, serving one group takes about 7 % of a core.
 """
 
 
@@ -53,8 +55,9 @@ class Throttle:
         self._strangers = Buckets(*STRANGERS)
 
     def allows_member(self, key: bytes, has_token: bool, now_s: float) -> bool:
-        """Count a request from a member's known address. Without a token, the address may be
-        forged.
+        """Count a request from a member's known address.
+
+        Without a token, the address may be forged, so the small `NEWCOMER` limit applies.
         """
         return (
             self._members.allows(key, now_s)

@@ -24,8 +24,8 @@ from grid.api.session.current import current
 from grid.ipc import wire
 
 DISCARDS_MAX = 256
-"""The largest number of blobs in one `Discard` message. It also bounds the resulting message
-between peers and the entry in the job's log.
+"""The largest number of blobs in one `Discard` message to the peer. This also limits the size of
+the message that the peer forwards to other peers, and of the entry in the job's log.
 """
 
 
@@ -54,7 +54,7 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     status = os.stat(path)
     if not stat.S_ISREG(status.st_mode):
         code = errno.EISDIR if stat.S_ISDIR(status.st_mode) else errno.EINVAL
-        raise OSError(code, "grid.store takes one regular file, which this is not", os.fspath(path))
+        raise OSError(code, "grid.store accepts only a regular file", os.fspath(path))
     if status.st_ino in open_inodes(os.path.realpath(source)):
         _flush(status)
     session = current()
@@ -89,7 +89,8 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
 def _flush(status: os.stat_result) -> None:
     """Flush Python's buffers for the file with this `status`.
 
-    It is an easy mistake to call `store` inside the `with` block that writes the file.
+    Users can easily call `store` inside the `with` block that writes the file. Without a flush, the
+    stored file would then be incomplete.
     """
     kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
     for stream in [thing for thing in gc.get_objects() if type(thing) in kinds]:
@@ -139,7 +140,7 @@ def discard(*stored: File | Ref[Any]) -> None:
         elif not isinstance(each, File):
             raise TypeError(
                 f"grid.discard takes Files and Refs, not a {type(each).__name__}: "
-                "for many, call discard(*files)"
+                "to discard a list, call discard(*files)"
             )
     blobs += parted.keys() - blobs
     session = current()

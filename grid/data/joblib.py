@@ -8,7 +8,7 @@ The backend runs in the user's script and submits joblib's calls as tasks. It fo
   grid groups short tasks by itself.
 - joblib's completion callbacks run in a dedicated thread. They take a lock that joblib also holds
   while it submits, and submitting may wait for the thread that completes futures. Running the
-  callbacks in that thread could therefore deadlock.
+  callbacks in the thread that completes futures could therefore deadlock.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ import grid
 from grid.data.sharing import Sharing, load
 
 AHEAD_CALLS = 1024
-"""The minimum for joblib's `pre_dispatch` when `n_jobs` is -1 and the user kept the default.
+"""The minimum for joblib's `pre_dispatch`, if `n_jobs` is -1 and `pre_dispatch` has its default.
 
-Idle peers can only take calls that are already queued, and more peers may join during a run.
+The number is large because idle machines can take only calls that are already queued, and more
+machines may join during a run.
 """
 _OPTIONS = ("initializer", "initargs", *inspect.signature(grid.options).parameters)
 
@@ -78,8 +79,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of parts into which callers should divide their work.
 
-        A negative `n_jobs` counts back from the number of tasks that the grid can run at once.
-        Raises ValueError if `n_jobs` is 0.
+        If `n_jobs` is -1, that is the number of tasks that the grid can run at once. For -2 it is
+        one less, and so on. Raises ValueError if `n_jobs` is 0.
         """
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
@@ -127,7 +128,7 @@ class _Configured(GridBackend):
         self.stop_call()
 
 
-# joblib prints the backend's class name when `verbose` is set.
+# joblib prints the backend's class name when `verbose` is set, so use the public name.
 _Configured.__name__ = GridBackend.__name__
 
 
@@ -187,8 +188,9 @@ class _Run:
         while True:
             # Wait until the queue has an entry, but leave the entry in the queue.
             self._done.put(self._done.get())
-            # While we hold the lock, no finished future can still be missing from the queue. The
-            # queue is sorted by order of completion, so a restarted script picks the same future.
+            # A future that is already done is added to the queue by `_launch`, under the lock.
+            # Taking the lock therefore waits for those additions. The queue is sorted by order of
+            # completion, so a restarted script picks the same future.
             with self._lock:
                 if self._closed:
                     return

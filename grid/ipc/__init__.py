@@ -1,7 +1,7 @@
 """The messages and formats that the peer shares with users' processes and the command line.
 
 The peer is the daemon on each machine. Users' processes import this package, so it must load
-quickly and use no third-party package that could conflict with theirs.
+quickly and use no third-party package that could conflict with the users' own packages.
 
 Communication:
 

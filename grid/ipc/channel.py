@@ -76,8 +76,8 @@ class Channel:
             return True
 
     def receive(self) -> tuple[Any, bytearray]:
-        """Wait for the next frame, and return its message and its body, which the caller may
-        modify.
+        """Wait for the next frame, and return its message and its body. The caller may modify the
+        body.
 
         Raises ChannelClosed at the end of the stream, and FrameError for a malformed frame.
         """
@@ -100,7 +100,7 @@ class Channel:
         try:
             return self._decoder.decode(header), body
         except ValueError as error:
-            raise frames.FrameError(f"not a message: {error}") from None
+            raise frames.FrameError(f"a frame's header is not a valid message: {error}") from None
 
     def _read(self) -> None:
         if not (data := self._socket.recv(RECEIVE_BYTES)):

@@ -35,7 +35,7 @@ class List(_Request, frozen=True, tag=1):
 
 
 class Read(_Request, frozen=True, tag=2):
-    """Requests `length` bytes from `offset` on, of a blob that has `size` bytes in total.
+    """Requests `length` bytes of a blob, starting at `offset`. `size` is the blob's total size.
 
     The answer is a path. It names either a file with the whole blob, or the staged file `into` with
     only the requested part.
@@ -49,10 +49,11 @@ class Read(_Request, frozen=True, tag=2):
 
 
 class Write(_Request, frozen=True, tag=3):
-    """Stores files, each given as a pair of its path in grid:// and the staged file with its
+    """Stores files. Each is given as a pair: its path in grid://, and the staged file with its
     content.
 
-    The answer is the number of copies of the file that has the fewest.
+    Each file is copied to several machines. The answer is the smallest number of copies that any of
+    the files has.
     """
 
     files: tuple[tuple[str, str], ...]

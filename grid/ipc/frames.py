@@ -22,13 +22,15 @@ Buffer: TypeAlias = bytes | bytearray | memoryview
 
 PREFIX = struct.Struct("<II")
 HEADER_BYTES_MAX = 4 << 20
-"""The largest header. Real messages are much smaller, so a larger one means a faulty sender."""
+"""The largest header. Real messages are much smaller, so exceeding this means a faulty sender."""
 BODY_BYTES_MAX = 64 << 20
 """The largest body. Larger data is passed in a file, so that one frame cannot delay the others."""
 
 
 class FrameError(Exception):
-    """A frame is malformed or too large. After receiving one, the connection is unusable."""
+    """A frame is malformed or too large. A connection that has received such a frame is
+    unusable.
+    """
 
 
 _encoder = msgpack.Encoder()
@@ -55,7 +57,11 @@ def size_of(buffers: Iterable[Buffer]) -> int:
 def check(header_length: int, body_length: int) -> None:
     """Raise FrameError if a frame's header or body is too large."""
     if header_length > HEADER_BYTES_MAX or body_length > BODY_BYTES_MAX:
-        raise FrameError(f"a frame of {header_length} + {body_length} bytes is over the bound")
+        raise FrameError(
+            f"a frame is too large: its header has {header_length} bytes "
+            f"(limit {HEADER_BYTES_MAX}) and its body has {body_length} bytes "
+            f"(limit {BODY_BYTES_MAX})"
+        )
 
 
 class FrameReader:
@@ -92,7 +98,9 @@ class FrameReader:
                     try:
                         message = self._decoder.decode(view[start + PREFIX.size : header_end])
                     except ValueError as error:
-                        raise FrameError(f"not a message: {error}") from None
+                        raise FrameError(
+                            f"a frame's header is not a valid message: {error}"
+                        ) from None
                     body = bytes(view[header_end:end])
                     start = end
                     yield message, body

@@ -24,9 +24,9 @@ BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$
 ALIASES = {"file": "files", "tag": "tags"}
 
 UNSEEDED = (
-    "tasks draw random numbers of their own, whatever the script seeds: "
-    "for the same ones in each run, write seed = 1 under "
-    "[tool.grid] in its header"
+    "seeding a random generator in the script doesn't affect its tasks: "
+    "to give tasks the same random numbers in each run, write seed = 1 under "
+    "[tool.grid] in the script's header"
 )
 
 
@@ -82,7 +82,9 @@ def read(path: Path, text: str) -> Header:
     if not blocks:
         return Header()
     if len(blocks) > 1:
-        raise PackError(f"{path} has {len(blocks)} headers ('# /// script')", "keep one")
+        raise PackError(
+            f"{path} has {len(blocks)} headers ('# /// script')", "keep only one of them"
+        )
     lines = blocks[0]["content"].splitlines(keepends=True)
     try:
         header = msgspec.toml.decode(
@@ -90,7 +92,8 @@ def read(path: Path, text: str) -> Header:
         )
     except msgspec.ValidationError:
         kinds = (
-            "requires-python is a string, dependencies a list of strings and [tool.grid] a table"
+            "requires-python must be a string, dependencies must be a list of strings, "
+            "and [tool.grid] must be a table"
         )
         raise PackError(f"in the header of {path}, {kinds}") from None
     except msgspec.DecodeError as error:
@@ -103,7 +106,7 @@ def options_of(script: str) -> dict[str, Any]:
     """Return the `[tool.grid]` options of a script that runs under plain `python job.py`.
 
     If the script seeds a random number generator but sets no `seed` option, print a warning that
-    this does not affect its tasks. Raises PackError if the header is malformed.
+    the script's seed does not affect its tasks. Raises PackError if the header is malformed.
     """
     try:
         with open(script, "rb") as file:
@@ -145,7 +148,8 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
     if key not in OPTIONS:
         known = ", ".join(sorted(OPTIONS))
         raise PackError(
-            f"in the header of {path}, [tool.grid] has no option {name!r}", f"it knows {known}"
+            f"in the header of {path}, [tool.grid] has no option {name!r}",
+            f"the valid options are {known}",
         )
     try:
         value = msgspec.convert(value, OPTIONS[key])
@@ -168,5 +172,5 @@ def _variable(word: str) -> tuple[str, str]:
     """Parse "NAME=VALUE", or look up a bare "NAME" in this process's environment."""
     name, equals, text = word.partition("=")
     if not equals and name not in os.environ:
-        raise ValueError(f"{name} is not set here; write '{name}=VALUE'")
+        raise ValueError(f"the environment variable {name} is not set here; write '{name}=VALUE'")
     return name, text if equals else os.environ[name]

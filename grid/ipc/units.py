@@ -9,8 +9,8 @@ _POWERS = {"": 0, "k": 1, "m": 2, "g": 3, "t": 4}
 _DURATION = re.compile(r"(?:(\d+(?:\.\d+)?)(ms|s|m|h|d|w)?)", re.IGNORECASE)
 _SECONDS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0, "w": 604800.0, "": 1.0}
 BYTES_MAX = 1 << 60
-"""The limit for sizes, one exbibyte. A larger size must be a typo, and might not fit into a
-message.
+"""The limit for sizes, one exbibyte. A larger size must be a typo, and the number might overflow
+the 64-bit integers of the grid's messages.
 """
 
 

@@ -12,8 +12,8 @@ Linux can report such calls through seccomp user notification (see seccomp_unoti
    processes that it starts inherit the filter. No other system call is affected.
 2. The worker passes the filter's listener, a file descriptor, to the fork server (the process that
    forked the worker). The worker can't listen itself, because C code may hold its GIL while opening
-   a file. The listener must also be an ancestor, because many systems let a process read only the
-   memory of its descendants.
+   a file. The listening process must also be an ancestor of the caller, because it reads the
+   caller's memory, and many systems let a process read only the memory of its descendants.
 3. The kernel pauses each matching call. The fork server reads the path from the caller's memory. If
    the file is absent or empty, the fork server writes the path to the worker's log file. It then
    lets the call continue unchanged.
@@ -215,8 +215,8 @@ class AppendMonitor:
         with contextlib.suppress(OSError, OverflowError):
             is_openat = _ABI is not None and number == _ABI.openat
             path = _read_path(pid, *(arguments[:2] if is_openat else (_AT_FDCWD, arguments[0])))
-            # A file with content either existed before the task, or was already written by an
-            # earlier call.
+            # Record only a file that is absent or empty. A file with content either existed before
+            # the task, or was already written by an earlier call.
             if is_absent_or_empty(path) and (path := os.path.realpath(path)).startswith(root):
                 with open(log, "ab") as file:
                     file.write(os.fsencode(path) + b"\0")

@@ -22,8 +22,9 @@ such a clock.
 def machine_id() -> str:
     """Return 32 characters that identify this machine and stay the same after a reboot.
 
-    The grid's default data folder is named after this id. Linux's machine id is therefore used even
-    if `GRID_FORCE_FALLBACKS` is set, so that the folder stays the same.
+    The grid's default data folder is named after this id, so the id must never change. This
+    function therefore ignores `GRID_FORCE_FALLBACKS`, the variable that otherwise turns off
+    Linux-only features.
     """
     for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
         with contextlib.suppress(OSError, UnicodeError), FileIO(name) as file:
@@ -41,6 +42,7 @@ def machine_id() -> str:
             return found.raw.hex()
     card = uuid.getnode()
     # If `getnode` finds no network card, it returns a random address with the multicast bit set.
+    # Such an address changes in each run, so it is left out.
     stable_card = "" if card >> 40 & 1 else f"{card:x}"
     return hashlib.blake2b(
         f"{socket.gethostname()}/{stable_card}".encode(), digest_size=16

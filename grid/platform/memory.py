@@ -17,7 +17,8 @@ from typing import Final
 
 from grid.platform.features import HAS_PROC, c_function
 
-# These are Linux's values on every architecture. Portable builds of Python lack the names.
+# Portable builds of Python lack these constants, so we define them. Linux uses the same values on
+# every architecture.
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 0x1, 0x2
 _F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 0x2, 0x4
 _MADV_POPULATE_READ: Final = 22
@@ -45,7 +46,7 @@ def anonymous_file(name: str, fixed_size: int = 0) -> int:
     shortened. The fallback is a temporary file, which can't be sealed.
     """
     if has_memfd():
-        # The C library has this call even where Python was built without it.
+        # Call the C library directly, because some builds of Python lack `os.memfd_create`.
         fd: int = c_function("memfd_create")(
             name.encode(), _MFD_CLOEXEC | (_MFD_ALLOW_SEALING if fixed_size else 0)
         )
@@ -93,15 +94,15 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
                 return os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
         finally:
             os.close(handle)
-    raise OSError(errno.EINVAL, f"{path} is no memory")
+    raise OSError(errno.EINVAL, f"{path} is not a memory file of at most {bytes_max} bytes")
 
 
 def populate(mapping: mmap.mmap, start: int, length: int, *, writable: bool) -> None:
     """Fault in a range of a mapped memfd with one call, which is faster than one page fault per
     page.
 
-    Raise OSError on Linux before 5.14. Also raise OSError if memory is short, whereas touching the
-    pages would kill the process.
+    Raise OSError on Linux before 5.14. Also raise OSError if there isn't enough memory. That is
+    safer than touching the pages, which would kill the process in that case.
     """
     mapping.madvise(_MADV_POPULATE_WRITE if writable else _MADV_POPULATE_READ, start, length)
 

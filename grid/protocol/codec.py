@@ -2,7 +2,7 @@
 
 This module extends `dht.core.codec`, whose rules apply here too. The DHT's codec rejects strings
 that are not valid UTF-8. The grid's messages contain file names, arguments and error messages,
-which can be such strings, so this codec encodes them with the extensions of `grid.msgpack`. Every
+which may not be valid UTF-8. This codec encodes them with the extensions of `grid.msgpack`. Every
 other value has the same bytes in both codecs.
 """
 

@@ -36,13 +36,17 @@ class FencedError(RefusedError):
 
 
 class NotLeadingError(PeerError):
-    """This peer has stopped leading the job. An event that it proposed may still be committed."""
+    """This peer has stopped leading the job. An entry that it has proposed for the job's replicated
+    log may still be committed.
+    """
 
     code = "not-leader"
 
 
 class IllegalTransitionError(PeerError):
-    """A job or stage was asked to change to a state that cannot follow its current state."""
+    """A job, or a stage (a group of its tasks), was asked to change to a state that cannot follow
+    its current state.
+    """
 
     code = "illegal_transition"
 

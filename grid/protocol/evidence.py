@@ -1,14 +1,14 @@
 """Defines and checks the proof that a peer has returned a wrong result.
 
 In a job submitted with `--verify`, several peers run the same task, and each signs a receipt with
-the hash of its result. If one result is wrong, the job's leader acts as the judge: it signs a
-verdict and sends it to other peers, which then keep the accused peer out of that owner's jobs for a
-day.
+the hash of its result. If one result is wrong, the job's leader (the peer that runs the script)
+acts as the judge. It signs a verdict and sends the verdict to other peers. For one day, those peers
+then keep the accused peer out of all jobs of the user who owns the judge's machine.
 
 A verdict is valid only if it holds receipts from three different peers for the same task, function
-and arguments. The judge and a witness must agree, and the accused must differ. Nobody can therefore
-be accused without having signed the disputed result. A verdict holds only hashes, so it does not
-reveal any result.
+and arguments. The results of the judge and of a witness must agree, and the accused peer's result
+must differ. A peer therefore can't be accused unless it has signed the disputed result. A verdict
+holds only hashes, so it does not reveal any result.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ cheating peer would need a second preimage of an honest result, not just a colli
 VERDICT_BYTES_MAX: Final = 32 << 10
 """The largest size of a verdict, which leaves room for three receipts of the largest size."""
 QUARANTINE_S: Final = 86_400
-"""The time for which an accused peer is excluded. A faulty machine may have been repaired by then.
-To exclude a machine permanently, use `grid revoke`.
+"""The time for which an accused peer is excluded. The exclusion ends because a faulty machine may
+be repaired. To exclude a machine permanently, use `grid revoke`.
 """
 CLOCK_SKEW_S_MAX: Final = 3600
 """The furthest that a verdict's time may lie in the future, since machines' clocks differ."""
@@ -44,8 +44,9 @@ CLOCK_SKEW_S_MAX: Final = 3600
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
     """A peer's signed statement of the results that it computed for consecutive tasks.
 
-    `function` and `segment` identify the tasks' function and arguments. `hashes` holds `HASH_BYTES`
-    bytes for each result, starting with the task numbered `lo`.
+    `stage` is the number of the group of calls, such as one `grid.map`, that the tasks belong to.
+    `function` identifies the tasks' function, and `segment` identifies their arguments. `hashes`
+    holds `HASH_BYTES` bytes for each result, starting with the task numbered `lo`.
     """
 
     job: codec.Bytes32
@@ -91,29 +92,37 @@ def check_evidence(
     """
     if len(evidence.verdict.payload) > VERDICT_BYTES_MAX:
         raise RefusedError(
-            f"a verdict has {len(evidence.verdict.payload)} bytes (at most {VERDICT_BYTES_MAX})"
+            f"the verdict has {len(evidence.verdict.payload)} bytes, "
+            f"but at most {VERDICT_BYTES_MAX} are allowed"
         )
     certificate = check(evidence.chain)
     judge, verdict = open_signed(evidence.verdict, VERDICT_DOMAIN, Verdict)
     if not now_s - QUARANTINE_S < verdict.at_s < now_s + CLOCK_SKEW_S_MAX:
         raise RefusedError(
-            f"a verdict dated {verdict.at_s} has run out, or is from the future, at {now_s:.0f}"
+            f"the verdict has expired or is from the future: it is dated {verdict.at_s}, "
+            f"and the current time is {now_s:.0f}"
         )
     peers, receipts = zip(
         *(open_signed(each, RECEIPT_DOMAIN, Receipt) for each in verdict.receipts), strict=True
     )
     if not judge == peers[1] == peer_id(certificate.key) or len({*peers}) < len(peers):
-        raise RefusedError("a verdict without its judge's own result, or without another witness")
+        raise RefusedError(
+            "the verdict lacks its judge's own result, or a result from a separate witness"
+        )
     if len({(each.job, each.stage, each.function, each.segment) for each in receipts}) > 1:
-        raise RefusedError("a verdict on the results of different calls")
+        raise RefusedError("the verdict compares the results of different calls")
     wrong, right, again = (_hash_of(each, verdict.task) for each in receipts)
     if not wrong != right == again:
-        raise RefusedError("a verdict that its receipts don't bear out")
+        raise RefusedError(
+            "the verdict's receipts don't show that the accused peer's result is wrong"
+        )
     return Finding(peers[0], bytes(certificate.owner), receipts[0].job, verdict.at_s + QUARANTINE_S)
 
 
 def _hash_of(receipt: Receipt, task: int) -> bytes:
     at = (task - receipt.lo) * HASH_BYTES
     if not 0 <= at <= len(receipt.hashes) - HASH_BYTES:
-        raise RefusedError(f"a receipt for other tasks: it starts at {receipt.lo} and lacks {task}")
+        raise RefusedError(
+            f"a receipt covers other tasks: it starts at task {receipt.lo} and lacks task {task}"
+        )
     return receipt.hashes[at : at + HASH_BYTES]

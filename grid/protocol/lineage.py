@@ -31,8 +31,8 @@ from grid.protocol.signed import Signed, open_signed, sign
 
 ENLISTMENT_DOMAIN: Final = "grid/enlistment/1"
 LINEAGE_MAX: Final = 1_024
-"""The most entries in a lineage. Reaching it takes that many different leaders, each enlisted by
-the previous one. Such a lineage has 160 kB and takes 0.1 s to verify.
+"""The most entries in a lineage. To reach this limit, a job would need as many different leaders,
+each enlisted by the previous leader. Such a lineage has 160 kB and takes 0.1 s to verify.
 """
 
 Lineage: TypeAlias = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=LINEAGE_MAX)]
@@ -60,5 +60,5 @@ def prove(lineage: Lineage, job: bytes, spec: JobSpec, peer: bytes) -> Lineage:
         replicas.add(enlisted)
         length += 1
     if peer not in replicas:
-        raise RefusedError("nothing shows that the peer ever kept the job")
+        raise RefusedError("the lineage doesn't show that the peer was ever a replica of the job")
     return lineage[:length]

@@ -8,7 +8,8 @@ A peer is the daemon on one machine, and a job is a submitted script. The messag
   task ranges. Tasks are numbered within a *stage*, such as one call of `grid.map`.
 - A *replica* is one peer's copy of the job's log, which is replicated with Raft. Its *incarnation*
   is a random number that distinguishes it from earlier replicas on the same peer.
-- A *branch* is one history of that log. Survivors open a new one if they lose Raft's majority.
+- A *branch* is one version of that log. If most replicas are unreachable, the remaining replicas
+  continue the job on a new branch, which is a *descendant* of the old branch.
 - A *blob* is a stored file that is named by its hash.
 
 A message described as a request gets a reply; all others are one-way. A field named `job` holds the
@@ -77,7 +78,9 @@ class Announcement(Message, tag=1, frozen=True):
     """The leader's signature over all other fields except `lineage`."""
     branch: Branch = Branch()
     proof: LeaderProof = LeaderProof()
-    """The replicas' signatures that elected the leader. It is empty in the job's first epoch."""
+    """The signatures of the replicas that elected the leader. There are none in the job's first
+    epoch.
+    """
     key: bytes = b""
     """The leader's public key. It is empty in the first epoch, because `spec` has that key."""
     lineage: Lineage = ()
@@ -91,13 +94,15 @@ class Announcement(Message, tag=1, frozen=True):
 class JobsWanted(Message, tag=2, frozen=True):
     """Asks a peer to send the announcements of all running jobs.
 
-    A peer sends this to a newly connected peer, and when it finds that its information is outdated.
+    A peer sends this to each newly connected peer. It also sends this when it finds that its own
+    information about jobs is outdated.
     """
 
 
 class PolicyChanged(Message, tag=95, frozen=True):
-    """Sends a connected peer the sender's current policy, which replaces the one in its
-    handshake.
+    """Sends a connected peer the sender's current policy, which says which jobs the sender runs.
+
+    It replaces the policy that was sent in the connection's handshake.
     """
 
     policy: Policy
@@ -122,8 +127,8 @@ class Steal(Message, tag=10, frozen=True):
     tags: tuple[str, ...] = ()
     """The labels of the sender's machine, such as "gpu", which tasks may require."""
     known_stages: Ranges = ()
-    """The stages whose signed declarations the sender already has, so that the reply can omit
-    them.
+    """The stages whose declarations (the leader's signed descriptions) the sender already has, so
+    that the reply can omit those declarations.
     """
     holds: tuple[bytes, ...] = ()
     """Unused. It remains so that the later fields keep their positions."""
@@ -147,8 +152,8 @@ class Give(Message, tag=11, frozen=True):
     functions: tuple[tuple[bytes, bytes], ...]
     """The hash and pickle of each small function. The receiver downloads larger ones."""
     inline: tuple[bytes, ...]
-    """The pickled arguments for each of the grant's `segments`, or b"" where the receiver must
-    download them.
+    """The pickled arguments for each of the grant's `segments` (batches of consecutive tasks). An
+    entry is b"" if the receiver must download those arguments.
     """
     holders: tuple[tuple[bytes, tuple[bytes, ...]], ...] = ()
     """Pairs of a blob's hash and the peers from which it can be downloaded."""
@@ -162,9 +167,9 @@ class Needs(Message, tag=64, frozen=True):
     """Lists the optional protocol features that a job uses.
 
     The leader sends this to its helpers when the job starts to use a feature. From then on, each
-    reply to `Steal` that grants tasks is wrapped in this message, as the field `give`. No peer can
-    therefore hold tasks, or pass them on, without knowing what they need. Only peers with the
-    feature `NEEDS` understand this message.
+    reply to `Steal` that grants tasks is wrapped in this message, as the field `give`. Every peer
+    that holds tasks or passes them on therefore knows which features the tasks need. Only peers
+    with the feature `NEEDS` understand this message.
     """
 
     job: bytes
@@ -173,10 +178,11 @@ class Needs(Message, tag=64, frozen=True):
 
 
 class GrantChain(Message, tag=90, frozen=True):
-    """Proves to the leader that the sending helper holds tasks that this leader did not grant it.
+    """Proves to the leader that the sending helper rightly holds tasks that it got from another
+    peer.
 
-    `chain` holds the grants that lead from a leader to the helper. The helper sends it before any
-    other message about those tasks.
+    `chain` holds the grants that lead from a leader to the helper. The helper sends this message
+    before any other message about those tasks.
     """
 
     job: bytes
@@ -191,8 +197,8 @@ class Nothing(Message, tag=12, frozen=True):
     parked: bool = False
     """True if the sender promises to send a `Poke` when it has tasks again."""
     state: str = ""
-    """The state of the job at the sender: "running", "final" if it has ended, or "" if not
-    stated.
+    """The job's state as the sender knows it: "running", or "final" if the job has ended. It is ""
+    if the sender doesn't report a state.
     """
     fence: int = 0
     """The epoch that the sender knows. If it is higher than the receiver's, the job has a new
@@ -226,8 +232,10 @@ class Poke(Message, tag=14, frozen=True):
 
 
 class Claims(Message, tag=15, frozen=True):
-    """The heartbeat that a helper sends to the leader. The leader reruns tasks that no peer
-    claims.
+    """The heartbeat in which a helper lists the tasks that it holds, and which it sends to the
+    leader.
+
+    The leader queues a task again if no helper lists it.
     """
 
     job: bytes
@@ -272,7 +280,8 @@ class Completed(Message, tag=20, frozen=True):
 class Accepted(Message, tag=21, frozen=True):
     """The leader's acknowledgement of a helper's `Completed` messages.
 
-    It covers all batches of `session` up to and including `number`. The helper may then discard
+    It covers all batches up to and including `number`, and the helper may then discard them.
+    `session` is copied from those batches, and identifies the sequence in which the helper numbered
     them.
     """
 
@@ -306,17 +315,17 @@ class Have(Message, tag=24, frozen=True):
     """Informs the leader that the sender stores some of a job's blobs.
 
     A peer sends this in reply to `Keep`, and when its tasks have stored blobs with `grid.put`. In
-    the second case, it sends this before any message that could mention those blobs.
+    the second case, this message precedes any other message that could mention those blobs.
     """
 
     job: bytes
     blobs: tuple[bytes, ...]
     refused: tuple[bytes, ...] = ()
-    """The blobs that the sender was asked to keep, but does not."""
+    """The blobs that the sender was asked to keep but does not store."""
     sizes: tuple[int, ...] = ()
-    """The size in bytes of each blob, if tasks stored the blobs."""
+    """The size in bytes of each blob. It is empty in a reply to `Keep`."""
     tasks: tuple[tuple[int, int], ...] = ()
-    """The (stage, task number) that stored each blob, if tasks stored the blobs."""
+    """The (stage, task number) that stored each blob. It is empty in a reply to `Keep`."""
 
 
 class Evidence(Message, tag=91, frozen=True):
@@ -358,10 +367,10 @@ class Relay(Message, tag=30, frozen=True):
 class RelayClosed(Message, tag=31, frozen=True):
     """Ends the forwarding (see `Relay`) for the worker process that `token` identifies.
 
-    From a helper, it means that the worker has exited, so the leader cancels the worker's
-    unfinished calls. From the leader, it means that the leader has dropped those calls, so the
-    helper must end the worker. That happens after a lost connection, or when the worker broke the
-    protocol; `why` has the reason.
+    If a helper sends this, the worker has exited, so the leader cancels the worker's unfinished
+    calls. If the leader sends this, it has dropped those calls, so the helper must end the worker.
+    The leader drops calls after a lost connection, or when the worker broke the protocol. `why`
+    gives the reason.
     """
 
     job: bytes
@@ -432,8 +441,8 @@ class FindBlob(Message, tag=46, frozen=True):
     job: bytes
     blob: bytes
     task: tuple[int, int] | None = None
-    """The (stage, task number) that needs the blob. It is set when none of the peers that were
-    named before has the blob.
+    """The (stage, task number) that needs the blob. It is set only if the helper has already tried
+    the peers that the leader named, and none of them had the blob.
     """
 
 
@@ -447,10 +456,11 @@ class Holders(Message, tag=47, frozen=True):
 
 
 class Renew(Message, tag=44, frozen=True):
-    """A request for a shorter certificate chain, which a member sends to a peer with a short chain.
+    """A member's request for a shorter certificate chain. It is sent to a peer whose own chain is
+    short.
 
-    `chain` is the sender's current chain, and `claim` is its signed application for a certificate.
-    The reply is `Renewed`.
+    `chain` is the sender's current chain, and `claim` is the sender's signed application for a
+    certificate. The reply is `Renewed`.
     """
 
     chain: Chain
@@ -474,15 +484,17 @@ class RosterDigest(Message, tag=86, frozen=True):
 
 
 class RosterWanted(Message, tag=87, frozen=True):
-    """A request for the roster's statements, except those named in `held`, sent when rosters
-    differ.
+    """A request for the statements that are missing from the sender's roster.
+
+    A peer sends this when the two rosters' hashes differ. `held` identifies the statements that the
+    sender already has.
     """
 
     held: tuple[bytes, ...]
 
 
 class RosterPage(Message, tag=88, frozen=True):
-    """The reply to `RosterWanted`, with as many of the missing statements as fit into one page."""
+    """The reply to `RosterWanted`, with as many of the missing statements as fit into one reply."""
 
     statements: bytes
 
@@ -493,14 +505,15 @@ class RosterPage(Message, tag=88, frozen=True):
 class Enlist(Message, tag=50, frozen=True):
     """A leader's request that the receiver create an empty replica of a job's log.
 
-    The new replica replaces any replica of the same branch there. The reply is `Enlisted`.
+    If the receiver already has a replica of the same branch, the new replica replaces it. The reply
+    is `Enlisted`.
     """
 
     spec: SignedSpec
     branch: Branch
     blobs: tuple[tuple[bytes, int], ...] = ()
     """The hash and size of each blob that a leader of the job needs. The receiver downloads them in
-    the background, so that it can take over.
+    the background, so that it can become the leader if necessary.
     """
     key: bytes = b""
     """The key that decrypts the job's environment variables. See `sealing.py`."""
@@ -550,9 +563,9 @@ class Survey(Message, tag=54, frozen=True):
     job: bytes
     branch: bytes
     term: int = 0
-    """The Raft term of the last log entry that the sender knows to be final."""
+    """The Raft term of the last log entry that the sender knows to be committed."""
     index: int = 0
-    """The index of the last log entry that the sender knows to be final."""
+    """The index of the last log entry that the sender knows to be committed."""
     incarnation: int = 0
     """The incarnation that the sender expects the receiver's replica to have."""
 
@@ -572,25 +585,25 @@ class Surveyed(Message, tag=55, frozen=True):
     last_index: int = 0
     """The index of the last entry in the replica's log."""
     led: bool = False
-    """True if the sender hears a leader of this branch, or of a descendant that includes the log
-    entry named in the request.
+    """True if the sender is in contact with a leader of this branch. A leader of a descendant
+    branch counts too, if that branch includes the log entry named in the request.
     """
     final: bool = False
     """True if the sender knows that the job has ended."""
     overtaken: bool = False
-    """True if the sender follows a descendant of this branch that has been confirmed, which means
-    that its output is shown to users.
+    """True if the sender has moved to a descendant of this branch, and that descendant is
+    confirmed. A branch is confirmed once its output may be shown to users.
     """
     leader: bytes = b""
     """The id of the leader that the replica follows, or b""."""
     steady: bool = False
-    """True if the job is running on this branch, and has not recently lacked a leader for long
-    enough to justify a new branch.
+    """True if the job is running normally on this branch. It is False if the branch has recently
+    been without a leader for long enough to justify a new branch.
     """
 
 
 class Endorse(Message, tag=56, frozen=True):
-    """A new leader's request that a replica confirm, with a signature, that it leads `epoch`.
+    """A new leader's request that a replica sign a confirmation that the sender leads `epoch`.
 
     The leader puts the signatures into its announcements. The reply is `Endorsed`.
     """
@@ -607,8 +620,8 @@ class Endorsed(Message, tag=57, frozen=True):
 
 
 class Prepare(Message, tag=62, frozen=True):
-    """A request from a job's leader or submitter that the receiver test whether it can start the
-    job.
+    """Asks the receiver to test whether it can start a job. The job's leader or submitter sends
+    this.
 
     The test runs in the background. The receiver replies at once with its progress (`Prepared`),
     and the sender repeats the request until the test is over. Only peers with the feature `PREPARE`
@@ -751,4 +764,4 @@ def decode(data: bytes) -> AnyMessage:
     try:
         return _decoder.decode(data)
     except ValueError as error:
-        raise codec.CodecError(f"not a message: {error}") from None
+        raise codec.CodecError(f"the data is not a valid message: {error}") from None

@@ -5,7 +5,7 @@ to explain to users why a job waits. It depends on the peer's roles and on its p
 taken only from the peer's certificate. The policy is set by the machine's owner.
 
 A peer sends its policy to other peers, so that they don't ask it for work that it would refuse. It
-does not rely on them to comply: it checks each job against its own policy.
+does not rely on them to comply, and still checks each job against its own policy.
 """
 
 from __future__ import annotations
@@ -63,15 +63,19 @@ class Refusal(enum.Enum):
         }[self]
 
     def remedy(self, spec: JobSpec) -> str:
-        """Return the command that lifts the refusal on that machine, or "" if there is none."""
+        """Return the command that the refusing machine's owner can type to allow the job, or "" if
+        there is no such command.
+        """
         trust = f"grid trust {first_leader(spec).hex()[:ID_CHARS]}"
         return {Refusal.TRUST: trust, Refusal.NETWORK: ALLOW_NETWORK}.get(self, "")
 
 
 def has_role(member: Certificate, spec: JobSpec | None) -> bool:
-    """Return whether a member has the role to work, or has submitted this job itself.
+    """Return whether a member has the role that permits running jobs, or has submitted this job
+    itself.
 
-    `spec` is None if the job is unknown. Only the role counts in that case.
+    `spec` is the job's signed description. If the job is unknown, `spec` is None and only the role
+    counts.
     """
     return bool(member.roles & Role.WORK.value) or (
         spec is not None and spec.submitter == member.key

@@ -2,9 +2,9 @@
 
 After a network partition, a job may run in two places for a while, and the two runs may print
 different output. A command such as `grid logs -f` must not show the start of one run's output
-followed by the rest of the other's. The command's peer therefore keeps a `Transcript` of each
-stream, and sends its hash with requests for more output. The answering peer compares the hash with
-its own output, and returns an error if they differ.
+followed by the rest of the other run's output. The peer (daemon) on the command's machine therefore
+keeps a `Transcript` of each stream, and sends its hash with requests for more output. The answering
+peer compares the hash with its own output, and returns an error if they differ.
 """
 
 from __future__ import annotations

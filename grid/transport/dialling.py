@@ -40,14 +40,14 @@ async def open_stream(network: Network, address: Address) -> HalfCloseableStream
     except trio.TooSlowError:
         raise TimeoutError(f"no answer within {CONNECT_S:g} s") from None
     except (ValueError, OverflowError, TypeError) as error:  # The host name is malformed.
-        raise OSError(f"not an address: {error}") from error
+        raise OSError(f"the address is invalid: {error}") from error
 
 
 class AddressBook:
     """The recent addresses of other peers.
 
-    Peers for which `held` returns true are always remembered. Of the others, only the most recent
-    are.
+    The book never forgets a peer for which the function `held` returns true. It also remembers the
+    `ADDRESSES_KNOWN_MAX` other peers whose addresses it learned most recently.
     """
 
     def __init__(self, held: Callable[[PeerId], bool] = lambda peer: False) -> None:
@@ -70,8 +70,8 @@ class AddressBook:
         self.tidy()
 
     def tidy(self) -> None:
-        """Forget the oldest peers that are not held, until `ADDRESSES_KNOWN_MAX` such peers
-        remain.
+        """Forget the oldest peers that `held` doesn't protect, until at most `ADDRESSES_KNOWN_MAX`
+        such peers remain.
         """
         if len(self._known) > ADDRESSES_KNOWN_MAX:
             spare = [peer for peer in self._known if not self._held(peer)]
@@ -81,8 +81,11 @@ class AddressBook:
     def learn_from(self, hello: Hello, remote: Address, *, dialled: bool) -> None:
         """Remember the addresses that a handshake with the peer at `remote` has revealed.
 
-        They are `remote` itself if we dialled it, the address that the peer advertises, and the
-        advertised port on the host of `remote`.
+        These addresses are:
+
+        - `remote` itself, if we dialled it.
+        - The address that the peer advertises in `hello`.
+        - The host of `remote`, combined with the advertised port.
         """
         found = [remote] if dialled else []
         named = parse_address(hello.address)
@@ -146,7 +149,7 @@ class Dialler:
                     tried[address] = f"{format_address(address)}: {brief(error)}"
                     protocol = error.theirs if isinstance(error, VersionMismatch) else protocol
         raise PeerUnreachable(
-            peer, "; ".join(tried.values()) or "no address of it is known", protocol
+            peer, "; ".join(tried.values()) or "no address is known for it", protocol
         )
 
     async def _located(self, peer: PeerId) -> list[Address]:

@@ -22,21 +22,23 @@ ERROR: Final = 4
 CANCEL: Final = 5
 """The sender has stopped waiting for the answer to the request that has this frame's id."""
 PING: Final = 6
-"""A keepalive. Its id is 1 if the sender wants a permanent connection and will redial after a
-break.
+"""A keepalive. Its id is 1 if the sender wants a permanent connection and will reconnect if the
+connection breaks.
 """
 BYE: Final = 7
 """The sender has finished sending. The receiver sends its queued frames and then its own `BYE`."""
 DIAL_ME: Final = 8
-"""A request that the receiver open a connection for file transfers, because the sender cannot."""
+"""Asks the receiver to open a connection for file transfers, because the sender can't connect to
+the receiver.
+"""
 TWIN: Final = 9
-"""A request that reports that another process uses the receiver's key (see
+"""A request that warns the receiver that another process uses the receiver's key (see
 `grid.transport.twins`).
 """
 
 FRAME_OVERHEAD_BYTES: Final = 64
-"""The size that a queued frame counts in addition to its payload, so that empty frames count
-too.
+"""The number of bytes that are added to each payload's size when the queue's size is computed.
+Without it, the queue could hold any number of empty frames.
 """
 
 
@@ -73,7 +75,9 @@ class FrameQueue:
         return True
 
     async def put(self, frame: Frame) -> None:
-        """Add a frame, waiting while the queue is full. Raises PeerUnreachable if it is closed."""
+        """Add a frame, waiting while the queue is full. Raises PeerUnreachable if the queue is
+        closed.
+        """
         while self._closed is None and not self.offer(frame):
             await self._room.park()
         if self._closed is not None:

@@ -9,11 +9,11 @@ younger process B connects with A's key:
 1. C sends A a `TWIN` request with the handshake signature of B, which is unique to B's process.
 2. If A does not answer, C assumes that A has merely restarted as B, and accepts B.
 3. Otherwise A signs B's handshake signature, and C refuses B with A's signature as proof.
-4. B verifies the proof and sets `displaced`.
+4. B verifies the proof and sets the event `displaced`, which makes B leave the grid.
 
 Only a holder of the key can make the proof, so a hostile member cannot stop a peer with a false
-report. If the connected process is the younger one, C accepts the older one in its place. The
-younger process then reconnects and is refused in the same way.
+report. If instead A is the younger process, C accepts B and drops its connection to A. When A
+reconnects, it is refused by the steps above.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ TWIN_DOMAIN = "grid/twin/1"
 
 
 class Twins:
-    """The twins that one mesh has detected."""
+    """The twins that this peer has detected."""
 
     def __init__(self, credentials: Credentials) -> None:
         self.found: dict[PeerId, str] = {}
@@ -63,8 +63,8 @@ class Twins:
     def answer_report(self, remote: Remote, message: bytes) -> bytes:
         """Answer the `TWIN` request that `separate` sends. Raises RemoteError if it is malformed.
 
-        Return the proof for the twin, or b"" if the request says that this process is the younger
-        one.
+        Return the signature with which the requester can refuse the younger twin. Return b"" if the
+        request says that this process is itself the younger twin.
         """
         try:
             displaced, address, signature = codec.decode(message, tuple[bool, str, bytes])
@@ -87,9 +87,10 @@ class Twins:
             self.displaced.set()
 
     async def separate(self, link: Link, new: Hello) -> Verdict | None:
-        """Decide on the caller `new`, whose key is already connected through `link`.
+        """Decide whether to accept a new connection whose key is already connected through `link`.
 
-        Return the verdict that refuses the caller, or None if the caller should be accepted.
+        `new` is the handshake message of the new connection. Return the verdict that refuses that
+        connection, or None if it should be accepted.
         """
         old = link.channel.hello
         if old.signature == new.signature:  # Each process has its own signature.

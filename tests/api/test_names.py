@@ -95,10 +95,10 @@ def test_each_call_finds_the_script_as_it_was_then(tmp_path: Path) -> None:
     done = run(tmp_path, str(script))
     assert done.stdout.splitlines()[0] == "[10, 1, 20, 2, 20, 10, 1]", done.stderr
     assert done.stdout.splitlines()[1:] == [
-        "NameError name 'database' is not defined database was not sent with the function that is called: "
+        "NameError name 'database' is not defined database was not sent with the task's function: "
         "cannot pickle 'sqlite3.Connection' object",
-        "NameError name 'numbers' is not defined numbers was not sent with the function that is called: "
-        "it is too large to be sent along unasked",
+        "NameError name 'numbers' is not defined numbers was not sent with the task's function: "
+        "it is too large to be sent automatically",
         "AttributeError module '__main__' has no attribute 'nothing' in this task",
     ]
 

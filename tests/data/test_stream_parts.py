@@ -66,7 +66,7 @@ def test_record_that_cannot_be_parsed_is_named() -> None:
 
 @pytest.mark.parametrize(
     ("source", "slide", "words"),
-    [("x", 2, "slide"), ("tcp://a:1", 1, "state"), ("s3://a", 1, "no source")],
+    [("x", 2, "slide"), ("tcp://a:1", 1, "state"), ("s3://a", 1, "not a supported stream source")],
 )
 def test_wrong_arguments_are_refused_at_once(source: str, slide: int, words: str) -> None:
     with pytest.raises(ValueError, match=words):

@@ -98,7 +98,7 @@ def test_garbage_is_a_wire_error(pair: Pair, frame: bytes) -> None:
 
 
 def test_a_body_over_the_bound_is_refused_by_the_sender(pair: Pair) -> None:
-    with pytest.raises(frames.FrameError, match="over the bound"):
+    with pytest.raises(frames.FrameError, match="too large"):
         pair[0].send(wire.Waiting(True), bytes(frames.BODY_BYTES_MAX + 1))
 
 

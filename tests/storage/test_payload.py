@@ -80,7 +80,7 @@ def test_what_is_no_memory_is_refused(world: World) -> None:
     with open(__file__, "rb") as file:
         for path in (__file__, f"/proc/{os.getpid()}/fd/{file.fileno()}"):
             world.path = Path(path)
-            with pytest.raises(OSError, match="is no memory"):
+            with pytest.raises(OSError, match="is not a memory file"):
                 world.share()
     assert not world.told
 

@@ -210,7 +210,7 @@ async def test_many_tasks_share_one_dial(clock: Any, world: World, grid: Grid) -
 async def test_nobody_there(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         stranger = PeerId(bytes(20))
-        with pytest.raises(PeerUnreachable, match="no address of it is known"):
+        with pytest.raises(PeerUnreachable, match="no address is known for it"):
             await one.mesh.send(stranger, b"x")
         await two.stop()
         with pytest.raises(PeerUnreachable, match=r"refused|nothing listens"):

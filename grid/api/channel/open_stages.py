@@ -1,8 +1,9 @@
-"""The table of a session's unfinished stages, and the interface that a stage offers to it.
+"""The table of a session's unfinished stages, and the interface that each stage implements.
 
-A stage holds the calls of one `map`, or the submitted calls of one function. The implementations
-are in `grid.api.stages`. The session uses this table to pass each message from the peer to the
-right stage, and to wait for all stages when the script or a task ends.
+A session is this process's connection to the peer, the grid's daemon on this machine. A stage holds
+the calls of one `map`, or the submitted calls of one function. The stages' implementations are in
+`grid.api.stages`. The session uses the table to pass each message from the peer to the right stage,
+and to wait for all stages when the script or a task ends.
 
 The `on_...` methods of a stage are called by the thread that has read the message, and never while
 the table's lock is held.
@@ -53,9 +54,7 @@ class Stage:
         """Note that the tasks [lo, hi) were cancelled and will have no results."""
 
     def on_throttle(self, hold: bool) -> None:
-        """Stop sending calls if `hold` is true, and resume if it is false, as the peer has
-        asked.
-        """
+        """Handle the peer's request to pause sending calls (`hold` is true) or to resume."""
 
     def flush(self) -> None:
         """Send the buffered calls, unless the peer has asked for a pause."""
@@ -114,10 +113,12 @@ class OpenStages:
             self.by_number.pop(stage.number, None)
 
     def remember(self, stage: Stage, files: bool) -> None:
-        """Keep a finished stage whose results are unread, so that `finish_some` can handle it.
+        """Keep a finished stage whose results are unread, so that `finish_some` can report its
+        errors.
 
-        Its errors must still be reported. If `files` is true, its tasks have produced files or
-        printed text that must still be written, so the stage is kept even beyond `UNREAD_MAX`.
+        At most `UNREAD_MAX` stages are kept for that purpose. If `files` is true, the stage's tasks
+        have produced files or printed text that must still be written, so the stage is kept
+        regardless of the limit.
         """
         with self.lock:
             if files or len(self._unread) < UNREAD_MAX:

@@ -33,7 +33,7 @@ Which thread is the reader depends on the process:
   KeyboardInterrupt can never stop the reader in the middle of a message.
 - A worker starts without a reader thread. Passing every batch of tasks from one thread to another
   would slow down all tasks, although few tasks make calls. Instead, the main thread reads while it
-  waits, which we call pumping. While a task runs, the worker's periodic clock thread pumps. A
+  waits, which we call pumping. While a task runs, a background thread pumps periodically. A
   permanent reader thread is started when any other thread waits, or when a callback is added to a
   future.
 - Some versions of Python refuse to start threads during shutdown. If a driver makes its first call
@@ -54,7 +54,9 @@ from grid.ipc import frames
 from grid.ipc.channel import Channel, ChannelClosed
 
 PUMP_STEP_S = 0.05
-"""The interval at which a pumping thread checks whether another thread has ended its wait."""
+"""The interval at which a pumping thread checks its wait condition, which another thread may have
+made true.
+"""
 IDLE_STEP_S = 1.0
 """The interval at which an idle worker checks whether a reader thread has been started."""
 
@@ -74,10 +76,12 @@ class Session(Protocol):
 
 
 class Reading:
-    """The reader of one session's channel, and the methods with which other threads wait for it.
+    """The reader of one session's channel, and the methods with which other threads wait for
+    messages.
 
     `take` is called with each message and its body, and must store them without blocking. `slot` is
-    given only in a worker, which lends its capacity to other tasks while it waits.
+    given only in a worker. It represents the CPU capacity that the running task occupies, which
+    other tasks may use while this task waits.
     """
 
     def __init__(
@@ -95,8 +99,8 @@ class Reading:
         self._main = threading.main_thread()
         self._starting = threading.Lock()
         self._lock = threading.Lock()
-        """The lock that the reader holds. If two threads read at once, each could take the message
-        that the other one is waiting for.
+        """The lock that the reader holds. Without it, two threads could read at once, and each
+        could take the message that the other is waiting for.
         """
         self._reader = 0
         """The identifier of the thread that holds the lock, or 0."""

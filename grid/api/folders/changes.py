@@ -45,7 +45,8 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - FOLDER: a folder was created, or its mode was changed.
 - LINK: a symbolic link was created.
 - REMOVED: a file, link or folder was removed.
-- DEFERRED: a file whose contents are in a blob, which is downloaded only if a task needs it.
+- DEFERRED: a file's contents are in a blob (a file that the grid stores under its hash). The blob
+  is downloaded only if a task needs the file.
 """
 PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.
@@ -56,8 +57,9 @@ output is stored as a blob and sent as a DEFERRED change instead.
 OUTSIDE: Final = -2
 """The kind of a change that carries a warning for the user (see `outside_writes.py`).
 
-Usually `name` is a folder outside the job's folder to which a task wrote, and `data` is the name of
-the task's peer. If `data` is empty, `name` is the text of the warning.
+Usually a task has written outside the job's folder. `name` is then the folder that it wrote to, and
+`data` is the name of the machine that ran the task. If `data` is empty, `name` is the text of the
+warning.
 """
 LEFTOVER: Final = -3
 """The kind of a change to a file in a sandbox's /tmp or home (see `private.py`).
@@ -72,11 +74,13 @@ MAPS_MAX: Final = 256
 read instead.
 """
 INPUT_BYTES_COPIED: Final = 64 << 20
-"""The total size of the job's input files that each process copies. The rest stay links."""
+"""The total size of the job's input files that each process copies. Any further input files remain
+symbolic links.
+"""
 STEP_NS: Final = 1_000
-"""The least difference between the modification times of files that are applied in sequence.
+"""The least difference between the modification times of two files that are written in sequence.
 
-The kernel's clock is too coarse to keep such files in order by itself.
+The kernel's clock is so coarse that both files could otherwise get the same time.
 """
 CACHE_FOLDER: Final = "__pycache__"
 _FLAGS: Final = {
@@ -162,9 +166,9 @@ def state_of(path: str) -> State | None:
 def explicit_mtime_ns(path: str, since_ns: int) -> int:
     """Return a file's modification time if a program has set it explicitly, and 0 otherwise.
 
-    `shutil.copy2` is an example of such a program. The file must have been written after
-    `since_ns`, a value of `now_ns`. A modification time before that, or after the inode's last
-    change, can't have come from a plain write.
+    For example, `shutil.copy2` sets the time explicitly. The caller must know that the file was
+    written after `since_ns`, a value of `now_ns`. A plain write then can't have produced a
+    modification time before `since_ns`, or after the inode's change time.
     """
     found = os.lstat(path)
     return (
@@ -271,7 +275,8 @@ def copy_all(base_snapshot: str, root: str) -> None:
     Links to the job's input files are replaced with writable copies, until the copies would exceed
     `INPUT_BYTES_COPIED`. Raises OSError.
     """
-    # shutil loads all compression modules, and a run in the user's own folder never needs it.
+    # Import shutil late, because it loads all compression modules, and a script that runs in the
+    # user's own folder never calls this function.
     import shutil
 
     shutil.copytree(base_snapshot, root, symlinks=True, dirs_exist_ok=True)
@@ -316,12 +321,13 @@ def path_of(root: str, name: str) -> str:
         or "\0" in name
         or _links_out(root, name)
     ):
-        raise GridError(f"a task left a file whose name leads out of the job's folder: {name!r}")
+        raise GridError(f"a task wrote a file whose name leads out of the job's folder: {name!r}")
     return path
 
 
 def _links_out(root: str, name: str) -> bool:
-    # Resolving a whole path costs more than writing a small file.
+    # Resolving a whole path costs more than writing a small file, so do it only if the path
+    # contains a link.
     if not is_behind_link(root, name):
         return False
     parent = os.path.realpath(os.path.dirname(os.path.join(root, name)))
@@ -350,7 +356,8 @@ def make(root: str, change: Change) -> None:
         if os.path.islink(path) or not os.path.isdir(path):
             remove(path)
             os.mkdir(path)
-        # Avoid a needless chmod, because its event causes the folder to be scanned again.
+        # Avoid a needless chmod, because the resulting inotify event would cause the folder to be
+        # scanned again.
         if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
             os.chmod(path, stat.S_IMODE(change.mode))
     elif change.kind in (LINK, DEFERRED):
@@ -438,7 +445,7 @@ class Arrivals:
                 for change in changes:
                     if not change.name.startswith(self._below):
                         raise GridError(
-                            "a task left a file outside the folder where this process works: "
+                            "a task wrote a file outside this process's working folder: "
                             f"{change.name!r}"
                         )
                     name = change.name.removeprefix(self._below)
@@ -508,7 +515,8 @@ class Arrivals:
         if not self._warned:
             name = os.path.relpath(os.path.join(self._root, name))
             print(
-                f"grid: several tasks wrote {name!r}, none saw another's; the last one's stays",
+                f"grid: several tasks wrote {name!r} without seeing each other's versions; "
+                "the last task's version is kept",
                 file=sys.stderr,
             )
         self._warned = True
@@ -529,7 +537,7 @@ class Arrivals:
         else:
             name = os.path.relpath(os.path.join(self._root, change.name))
             raise GridError(
-                f"tasks that ran side by side changed {name!r} in place, "
-                "and only one of them would count: "
-                "return what each has to add, and write the file in the script"
+                f"tasks that ran in parallel changed {name!r} in place, "
+                "so all but one of the changes would be lost: "
+                "have each task return its data, and write the file in the script"
             )

@@ -4,7 +4,7 @@
 covers the files that the script and its tasks have written, both in the job's folder and in the
 sandboxes' /tmp and home. The rules are:
 
-- Files are stored in chunks that are named by their hash. If a file only grows, only its last
+- Files are stored in chunks that are named by their hash. If a file merely grows, only its last
   chunks have to be replicated again.
 - Files are restored in place. A text file that the script opened before the loop therefore stays
   usable through the same descriptor.
@@ -32,8 +32,8 @@ from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
 INLINE_BYTES_MAX: Final = 4 << 10
-"""The size up to which a chunk is stored in the checkpoint itself. A separate blob would cost each
-replica two fsyncs.
+"""The size up to which a chunk is stored in the checkpoint itself. A larger chunk becomes a blob (a
+separate file named by its hash), which costs two fsyncs on each machine that keeps a copy.
 """
 
 Chunk: TypeAlias = bytes | tuple[str, int]
@@ -53,8 +53,8 @@ class Snapshot(NamedTuple):
     own: dict[str, int]
     """The fingerprints of the files that the script itself wrote (see `LayerBuilder.own`)."""
     private: dict[str, Change | None]
-    """The files in the /tmp and home of the script's sandbox. None means that the file existed
-    before the loop and has been removed.
+    """The files in the /tmp and home of the script's sandbox, by name. A value of None means that
+    the file existed before the loop and has been removed.
     """
     leftovers: list[Any]
     """The files that tasks have left in other sandboxes, as returned by `Leftovers.save`."""
@@ -83,13 +83,14 @@ class SavedFiles:
         own = outside_writes.current.own()
         if sum(state.size for state in map(changes.state_of, own.values()) if state) > BYTES_MAX:
             return (
-                f"more than {BYTES_MAX >> 30} GiB are in {listed(own)}; "
+                f"the files outside the job's folder ({listed(own)}) hold more than "
+                f"{BYTES_MAX >> 30} GiB; "
                 "use a relative path, or tempfile"
             )
         for name, stream in self._open():
             if stream is None:
                 return (
-                    f"{os.path.basename(name)} is open for writing and is no plain text file; "
+                    f"{os.path.basename(name)} is open for writing and is not a plain text file; "
                     "close it first"
                 )
             if stream not in self._earlier and not fcntl.fcntl(stream, fcntl.F_GETFL) & os.O_APPEND:
@@ -143,7 +144,8 @@ class SavedFiles:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
-            # A duplicate run of a task may still be creating and removing files.
+            # A redundant second run of a finished task may still be creating and removing files, so
+            # a listed file can disappear.
             with contextlib.suppress(FileNotFoundError):
                 private[name] = stored(path)
         leftovers = (
@@ -156,7 +158,8 @@ class SavedFiles:
         root, streams = self._copy.root, self._open()
         wanted = {change.name for change in snapshot.changes}
         for name in changes.scan(root):
-            # The script created this file before the loop, and had removed it by the checkpoint.
+            # The script created this file before the loop but had removed it by the time of the
+            # checkpoint, so remove it again.
             if name not in wanted and name not in self._copy.first:
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:

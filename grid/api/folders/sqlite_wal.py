@@ -7,9 +7,10 @@ changes these files, which would look like a conflicting write. The rules are:
 
 - The index and an empty log hold no data, so they are never sent.
 - When a database or its log is overwritten, the index is marked invalid. Open connections then
-  rebuild it.
-- The last connection to close a database moves the log into the database file. While the caller has
-  a log, a worker therefore holds a lock that imitates one more connection.
+  rebuild the index.
+- The last connection to close a database moves the log into the database file, so even a task that
+  only reads could change that file. To prevent this, a worker holds a lock that imitates one more
+  connection, for as long as the task's caller has a log for the database.
 """
 
 from __future__ import annotations
@@ -52,7 +53,11 @@ def _index_of(path: str) -> str:
 
 
 def arrived(path: str) -> None:
-    """Invalidate the index, if there is one, of a file that was just written. Raises OSError."""
+    """Invalidate the index of the database or log that was just written to `path`, if it has an
+    index.
+
+    Raises OSError.
+    """
     if index := _index_of(path):
         with open(index, "r+b") as file:
             file.write(bytes(_INDEX_HEADER_BYTES))

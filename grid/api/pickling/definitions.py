@@ -35,8 +35,8 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 VALUE_BYTES_MAX = 16 << 10
 """The size limit for the pickle of one data global in the snapshot."""
 DEFINITIONS_BYTES_MAX = 1 << 20
-"""The size limit for the pickle of all definitions together. If they exceed it, each definition
-that is larger than an eighth of the limit is left out.
+"""The size limit for the pickle of all definitions together. If that pickle is too large, each
+definition that takes more than an eighth of the limit is left out.
 """
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""
@@ -174,8 +174,9 @@ class Definitions:
     def changed(self, state: Script | None) -> bool:
         """Return True if the snapshot `state` is out of date.
 
-        This check is fast because it looks for changes in place only if a global was added, removed
-        or rebound, or if `state` is not the latest snapshot.
+        To stay fast, this check usually ignores objects that were modified in place. It looks for
+        such modifications only if a global was added, removed or rebound, or if `state` is not the
+        latest snapshot.
         """
         last = self._last
         if (
@@ -271,7 +272,8 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
 def _names_in(codes: Iterable[types.CodeType]) -> set[str]:
     """Return the names of all globals and attributes that the code mentions.
 
-    Separating the globals from the attributes would take a thousand times as long.
+    Only the globals are of interest, but separating them from the attributes would take a thousand
+    times as long.
     """
     return {name for code in codes for part in nested(code) for name in part.co_names}
 
@@ -330,7 +332,7 @@ class _LimitedBuffer(io.BytesIO):
         """Charge `size` bytes against the limit. Raise OverflowError if the limit is exceeded."""
         self._bytes_left -= size
         if self._bytes_left < 0:
-            raise OverflowError("it is too large to be sent along unasked")
+            raise OverflowError("it is too large to be sent automatically")
 
 
 def _dump(value: Any, size: int, part: str) -> bytes:

@@ -28,7 +28,9 @@ instead.
 HEAD = struct.Struct("<BQ")
 """The header, which holds MARK and the length of the states' pickle."""
 States: TypeAlias = Mapping[str, Any]
-"""The process state that a function needs, as one entry for each aspect (such as "main")."""
+"""The process state that a function needs, with one entry for each kind of state. For example, the
+entry "main" holds the script's globals.
+"""
 
 
 def dump_function(function: Callable[..., Any], states: States | None = None) -> bytes:

@@ -9,9 +9,9 @@ in the script's process.
 - At first the module holds only the function to be called and the globals that the function uses.
   The remaining globals (the "rest") are loaded when a name is not found, so a task that needs none
   of them pays nothing.
-- Each function that is sent has its own module, with its own copy of the script's classes. It
-  therefore sees the script as it was when the function was sent.
-- The `__main__` of a process that runs a script itself is never changed.
+- Each function that is sent has its own module, with its own copy of the script's classes. A task
+  therefore sees the script as it was when the task's function was sent.
+- Only workers get a substitute. In the process that runs the script, `__main__` is never changed.
 
 For example, suppose that a task calls `pickle.loads` on data that names `__main__.Point`, a class
 that the task's code never mentions. The lookup reaches `TaskMain.__getattr__`, which loads the rest
@@ -56,9 +56,11 @@ CALLED, DEFINITIONS, DATA = (
     "all functions, without theirs",
     "data, which names them",
 )
-"""The three parts of `__main__` that a pickler can be writing. CALLED is a task's function with the
-globals that it uses. DEFINITIONS is all functions and classes, without their globals. DATA is a
-global variable, whose pickle refers to functions and classes by name only.
+"""The three parts of `__main__` that a pickler can be writing:
+
+- CALLED is a task's function, with the globals that it uses.
+- DEFINITIONS is all of the script's functions and classes, without their globals.
+- DATA is a global variable, whose pickle refers to functions and classes by name only.
 """
 
 
@@ -143,11 +145,11 @@ class TaskMain(types.ModuleType):
         )
         self.needs_all_names = False
         """True if a loaded function uses a built-in such as `eval`. Such lookups bypass
-        `__getattr__`, so the rest must be loaded before the function runs.
+        `__getattr__`, so all globals must be loaded before the function runs.
         """
         self.loading: set[int] | None = None
-        """The ids of the objects that existed before the rest began to load, and that must keep
-        their state. It is None except while the rest is loading.
+        """The ids of the objects that existed before the remaining globals (the `Rest`) began to
+        load. These objects must keep their state. The attribute is None except during that loading.
         """
         self.missing: dict[str, str] | None = None
         """The reason why a global is unavailable, by name. It is None until the rest is loaded."""
@@ -199,8 +201,11 @@ class TaskMain(types.ModuleType):
                 self._add(name, functools.partial(pickle.loads, data))
             self._define()
         except Exception as error:
-            # A module may be missing on this machine, or the script's own code may raise.
-            self.missing = dict.fromkeys(self.script.names, f"it can't be loaded here: {error}")
+            # Loading fails if a module is missing on this machine, or if the script's own code
+            # raises an exception.
+            self.missing = dict.fromkeys(
+                self.script.names, f"it can't be loaded in this worker: {error}"
+            )
         finally:
             self.loading = None
 
@@ -221,7 +226,7 @@ class TaskMain(types.ModuleType):
             try:
                 values[name] = load()
             except Exception as error:
-                self.missing[name] = f"it can't be loaded here: {error}"
+                self.missing[name] = f"it can't be loaded in this worker: {error}"
 
 
 def _imported(module: str, attribute: str) -> Any:
@@ -334,8 +339,8 @@ def define(name: str, make: Callable[..., Any], arguments: tuple[Any, ...]) -> A
 def define_class(name: str, class_: type, known: bool = True) -> None:
     """Bind a class to `name` in a worker's `__main__`, unless the name is empty or dotted.
 
-    `known` says that the class existed before the current pickle. Loading the rest does not change
-    such a class.
+    `known` says that the class existed before the current pickle began to load. Such a class is
+    protected from being overwritten by its copy in the `Rest` (see `keeps`).
     """
     module = current()
     if module is not None:
@@ -355,15 +360,15 @@ def explain(error: BaseException) -> None:
         and error.name in module.missing
     ):
         error.add_note(
-            f"{error.name} was not sent with the function that is called: "
-            f"{module.missing[error.name]}"
+            f"{error.name} was not sent with the task's function: {module.missing[error.name]}"
         )
 
 
 def keeps(thing: Any) -> bool:
-    """Return True if the rest is loading and `thing` existed before.
+    """Return True if the `Rest` is being loaded and `thing` existed before that began.
 
-    The rest contains a second copy of the object, whose state must not overwrite the state in use.
+    The `Rest` contains a second copy of such an object. The copy's state must not overwrite the
+    state that tasks are already using.
     """
     module = current()
     return module is not None and module.loading is not None and id(thing) in module.loading

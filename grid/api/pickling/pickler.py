@@ -43,8 +43,8 @@ _NAMELESS = frozenset(
         main_module.Globals,
     }
 )
-"""Types that are frequent in pickled functions and are never pickled as a global of the script. The
-pickler skips the search for a name for them.
+"""Types that are frequent in pickled functions and are never pickled as a global of the script. For
+objects of these types, the pickler doesn't search `__main__` for a name.
 """
 _BUILTIN = frozenset(
     {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
@@ -217,12 +217,12 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # `state[0]` holds the class's attributes. We add our own entries to `state[1]`, and
         # `classes.settle_class` reads them.
         make, arguments, state, _, _, _ = super().reducer_override(obj)
-        # copyreg adds this attribute when the first instance is pickled, so it would make the bytes
-        # depend on earlier events.
+        # copyreg adds this attribute when the first instance is pickled. Remove it, because the
+        # bytes would otherwise depend on what was pickled earlier.
         state[0].pop("__slotnames__", None)
         _make_values_portable(state[0])
         # On Python 3.14 cloudpickle drops the annotations, because it assumes that Python will
-        # compute them again.
+        # compute them again. We put them back explicitly.
         if sys.version_info >= (3, 14):
             state[0].pop("__annotations_cache__", None)
             state[0]["__annotations__"] = main_module.annotations_of(obj)
@@ -246,10 +246,11 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             for name in [
                 name for name, part in state[0].items() if type(part) is types.MemberDescriptorType
             ]:
-                # Python recreates slot descriptors. cloudpickle misses those with private names.
+                # Python recreates slot descriptors, so they must not be pickled. cloudpickle
+                # removes most of them, but misses those with private names.
                 del state[0][name]
         for name in [name for name, part in state[0].items() if type(part).__name__ == "CField"]:
-            # ctypes recreates these descriptors from `_fields_`.
+            # ctypes recreates these descriptors from `_fields_`, so they are left out.
             del state[0][name]
         registered = state[0].get("_abc_impl")
         if registered:
@@ -359,8 +360,10 @@ def can_send(value: Any, loss: str) -> bool:
 
 
 def cloud_dumps(value: Any) -> bytes:
-    """Pickle a value with `CloudPickler`, and remove this machine's job folder and the job's
-    secrets from the result.
+    """Pickle a value with `CloudPickler`.
+
+    In the result, placeholders replace the path of the job's folder on this machine and the job's
+    secret strings (see `paths.relocatable`).
     """
     out = io.BytesIO()
     CloudPickler(out).dump(value)

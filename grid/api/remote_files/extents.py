@@ -36,8 +36,9 @@ COPY_BYTES = 1 << 20
 IN_CATALOGUE = ("",)
 """The value of `Extent.holders` for a file in `grid://`, the grid's shared filesystem.
 
-The filesystem's catalogue knows the real holders. They change over time, and a task's pickled
-arguments must be the same in every run of the script.
+The filesystem's catalogue (its table of files) knows which peers really hold the blob. The extent
+doesn't list those peers, because they change over time, and a task's pickled arguments must be the
+same in every run of the script.
 """
 
 
@@ -50,8 +51,8 @@ class Extent(NamedTuple):
     offset: int
     length: int
     holders: tuple[str, ...] = ()
-    """The hex ids of peers that held the blob. They are given if the job itself has no record of
-    them.
+    """The hex ids of peers that held the blob. They are listed only if the job has no record of
+    where the blob is.
     """
 
 
@@ -117,9 +118,7 @@ class ExtentReader(io.RawIOBase):
 
     def _advance(self, count: int) -> int:
         if not count:
-            raise OSError(
-                errno.EIO, "the file is shorter than it was when this part of it was named"
-            )
+            raise OSError(errno.EIO, "the file has become shorter since this grid.File was created")
         self._at += count
         return count
 
@@ -206,7 +205,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         return os.path.abspath(extents[0].source)
     if not whole:
         return _copy(extents, str(scratch(name)))
-    # The blobs are mounted read-only here, so only the peer can create a link beside them.
+    # In a sandbox, the blobs' folder is mounted read-only. We therefore ask the peer to create the
+    # link that gives the blob its file name.
     if len(blobs) == 1 and current().setup.loans_folder:
         path = os.path.join(_fetch(extents[0]) + wire.NAMES_SUFFIX, name)
         with contextlib.suppress(GridError):
@@ -223,7 +223,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
         if not (os.path.exists(path) and os.path.samefile(path, source)):
             _link(source, temporary)
             os.replace(temporary, path)
-            # `os.replace` does nothing if another process has just made the same hard link.
+            # If another process has just made the same hard link, `os.replace` does nothing and
+            # leaves the temporary name behind.
             if os.path.lexists(temporary):
                 os.unlink(temporary)
     elif not os.path.exists(path):
@@ -233,7 +234,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
 
 def _link(source: str, path: str) -> None:
     try:
-        # Prefer a hard link, because a program that resolves a symbolic link loses the suffix.
+        # Prefer a hard link. A program that resolves a symbolic link would see the blob's hash
+        # instead of the file's name and extension.
         os.link(source, path)
     except OSError:
         os.symlink(source, path)

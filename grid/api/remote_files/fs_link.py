@@ -2,9 +2,9 @@
 
 The peer is the grid's daemon, and `fs.py` builds the requests. There are two routes:
 
-- A script or task of a job on a real peer uses the socket that it already has to that peer.
-- Any other process, such as a command or a plain `python job.py`, runs with the user's own rights.
-  It connects to the peer's control socket.
+- A script or task that the peer runs uses the socket that it already has to the peer.
+- Any other process, such as a command or a plain `python job.py`, connects to the peer's control
+  socket. It may do so because it runs with the user's own rights.
 
 File contents are not sent over either socket. They are passed as files in a folder that both
 processes can access.
@@ -37,8 +37,8 @@ BUSY_PAUSE_S: Final = 0.1
 def ask(request: Request, about: str = "") -> Any:
     """Send `request` to the peer, and return the result.
 
-    Raises OSError if the operation fails. The error names the path `about` unless the peer names
-    another. Raises ControlError or GridError if the peer can't serve the request.
+    Raises OSError if the operation fails. That error's file name is the path that the peer reports,
+    or else `about`. Raises ControlError or GridError if the peer can't serve the request.
     """
     data, session = msgspec.msgpack.encode(request), _job()
     answer = json.loads(
@@ -64,15 +64,17 @@ def staging_path() -> str:
 
 
 def _job() -> Session | None:
-    """Return this process's session if it is connected to a real peer, and else None.
+    """Return this process's session (its connection to the grid) if it leads to a daemon, or else
+    None.
 
-    The session's module is looked up and not imported, so that commands don't have to load it.
+    The session's module is taken from `sys.modules` instead of being imported, so that commands
+    don't have to load it.
     """
     current: Any = sys.modules.get("grid.api.session.current")
     session: Session | None = (
         current.attached() if hasattr(current, "is_forked") and not current.is_forked() else None
     )
-    # An embedded grid and an in-process session have a peer id of all zeros.
+    # A script that runs its tasks locally, without a daemon, has a peer id of all zeros.
     return session if session is not None and session.setup.peer.strip("0") else None
 
 

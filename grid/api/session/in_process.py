@@ -47,8 +47,8 @@ _MAIN: Task = (-1, -1, 0)
 
 
 class _LocalRequests(Requests):
-    """Answers the requests that would normally go to the peer, and keeps stored data in
-    `folder`.
+    """Answers the requests that would normally go to the peer (the grid's daemon), and keeps stored
+    data in `folder`.
     """
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
@@ -71,8 +71,8 @@ class _LocalRequests(Requests):
                 return wire.Reply(0, text="1")
             case message:
                 raise GridError(
-                    f"{type(message).__name__} has no answer while tasks run in the script's "
-                    "process"
+                    f"the request {type(message).__name__} is not supported while tasks run in the "
+                    "script's process"
                 )
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
@@ -84,7 +84,9 @@ class _LocalRequests(Requests):
 
 
 class InProcess(Session):
-    """A session that runs each call itself. It has no channel, so it skips `Session.__init__`."""
+    """A session that runs each call itself. It has no socket to a peer, so it skips
+    `Session.__init__`.
+    """
 
     def __init__(self) -> None:
         script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
@@ -112,7 +114,9 @@ class InProcess(Session):
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
-        """A stage number and a count of calls so far, for each function name and calling task."""
+        """A stage number and a count of calls so far, for each function name and calling task. A
+        stage is a numbered group of calls: one map, or the submitted calls of one function.
+        """
         self._maps: dict[InProcessMap, None] = {}
 
     @property
@@ -249,7 +253,9 @@ class InProcessMap:
         try:
             for value in self._values:
                 if deadline is not None and time.monotonic() > deadline:
-                    raise TimeoutError(f"no result of {function_name(self._function)} in time")
+                    raise TimeoutError(
+                        f"{function_name(self._function)} did not return a result in time"
+                    )
                 yield value
         finally:
             self._session.forget(self)

@@ -71,7 +71,8 @@ def apply_logging(value: Logging) -> None:
     if captures != _captures():
         logging.captureWarnings(captures)
     manager.disable = disable
-    # Setting any level clears every logger's cache of enabled levels.
+    # Each logger caches its enabled levels. Setting any level clears all those caches, so that the
+    # new configuration takes effect.
     logging.root.setLevel(logging.root.level)
 
 
@@ -113,8 +114,8 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
         cloud_dumps((type(handler), state))
     except Exception as error:
         warning = (
-            f"what tasks log doesn't reach the logging handler {type(handler).__qualname__}, "
-            "which can't be sent"
+            f"the tasks' log records won't reach the logging handler {type(handler).__qualname__}, "
+            "which can't be sent to workers"
         )
         warn(f"{warning}: {error}", about=warning)
         return None
@@ -136,11 +137,11 @@ class _Packed:
 def _load_handler(name: str, data: bytes) -> logging.Handler:
     try:
         return _make_handler(*pickle.loads(data))
-    # The handler may come from any library that the script imports, even one that tasks never use.
-    # A failure to load it must not make them fail.
+    # The handler may come from any library that the script imports, even a library that tasks never
+    # use. A failure to load the handler must therefore not make the tasks fail.
     except Exception as error:
         return _Missing(
-            f"what tasks log doesn't reach the logging handler {name}, "
+            f"the tasks' log records won't reach the logging handler {name}, "
             f"which can't be loaded: {error}"
         )
 
@@ -165,7 +166,8 @@ def _share(handler: logging.FileHandler) -> None:
         and handler.mode.startswith("w")
         and not getattr(handler, "_closed", False)
     ):
-        # Open a delayed file now. Opening it at the first record would erase the tasks' lines.
+        # The handler was created with `delay=True`. Open its file now, because opening it at the
+        # first record would erase the tasks' lines.
         handler.stream = handler._open()
     if handler.stream is not None:
         descriptor = handler.stream.fileno()
@@ -213,7 +215,8 @@ class _Standard:
         for name in ("stdout", "stderr"):
             if stream is getattr(sys, name) or stream is getattr(sys, f"__{name}__"):
                 return cls(name)
-        # A notebook's kernel keeps its original terminal as a stream on a bare descriptor.
+        # A notebook's kernel keeps its original terminal as a stream whose name is a file
+        # descriptor. Treat such a stream as stderr.
         if isinstance(getattr(stream, "name", None), int):
             return cls("stderr")
         raise TypeError(f"it writes to {stream!r}")

@@ -49,8 +49,8 @@ class Setting(NamedTuple):
     read: Callable[[], Any]
     apply: Callable[[Any], Any]
     setters: tuple[str, ...] = ()
-    """The dotted names of the functions that change the setting. They are patched to report
-    calls.
+    """The dotted names of the functions that change the setting. These functions are patched, so
+    that a call to them marks the setting as changed.
     """
     pack: Pack = _unchanged
     """Converts the caller's value and the caller's baseline to the form that is sent."""
@@ -61,7 +61,9 @@ class Setting(NamedTuple):
     contextual: bool = False
     """True if the setting lives in a context variable. It is read whenever the context changes."""
     polled: bool = False
-    """True if changes are detected by polling, so that a script's process patches no setter."""
+    """True if changes are detected by polling (see `polled_values`). The script's process then
+    doesn't need to patch any setter.
+    """
     sampled: bool = False
     """True if the setting is too slow to read at every submit. It is read only when a function is
     sent, and between a worker's tasks.
@@ -93,8 +95,8 @@ def polled_values() -> tuple[Any, ...]:
     )
 
 
-# The name `time` refers to a frozen copy of the module (see `modules.watch`), so the current time
-# zone must be read from the real one.
+# In the grid's own modules, the name `time` refers to a private copy of that module (see
+# `modules.watch`). The copy is never updated, so the time zone is read from the real module.
 _TIME = vars(sys.modules["time"])
 _LOGGING = vars(logging)
 _DIALECTS = vars(_csv)["_dialects"]
@@ -151,7 +153,8 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
             ]
-            # Rejoin plain text, because `paths.set_sealed` must see a secret in one piece.
+            # Rejoin parts that contain no portable path. A secret is kept out of pickles only if it
+            # appears in one piece (see `paths.set_sealed`).
             parts = [
                 ["".join(each)] if all(type(part) is str for part in each) else each
                 for each in parts
@@ -185,7 +188,8 @@ def _read_folder() -> str | None:
 
 def _apply_folder(path: str | None) -> None:
     if path is not None:
-        # A path within the job's folder may be missing here, because the script created it.
+        # The script may have created this subfolder of the job's folder, so the worker's copy may
+        # lack it.
         if paths.portable(path) is not path:
             os.makedirs(path, exist_ok=True)
         os.chdir(path)
@@ -290,8 +294,8 @@ SIGNALS = tuple(
     number for number in range(1, signal.NSIG) if number not in (signal.SIGKILL, signal.SIGSTOP)
 )
 SIGNALS_SENT = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF, signal.SIGUSR1, signal.SIGUSR2)
-"""The signals whose handlers are sent to workers, because tasks send them to themselves. The
-script's handlers for other signals apply only to the script.
+"""The signals whose handlers are sent to workers, because a task may send these signals to itself.
+The script's handlers for other signals apply only to the script.
 """
 
 
@@ -374,7 +378,11 @@ def _apply_collector(value: tuple[bool, tuple[int, int, int]]) -> None:
 
 
 def _read_stack_size(size: Callable[[int], int] = threading.stack_size) -> int:
-    """Return the stack size for new threads. Querying it also resets it, so it is set again."""
+    """Return the stack size for new threads.
+
+    `threading.stack_size` resets the size whenever it is queried, so the size is set again
+    afterwards.
+    """
     now = size(0)
     size(now)
     return now

@@ -8,7 +8,7 @@ gradually and with bounded memory:
   `CALLER_S`, and a background thread feeds the rest. Any other iterable is fed by a background
   thread from the start.
 - An iterator may yield the same object repeatedly and change it in between. Each item is therefore
-  pickled before the next is requested. Numbers are immutable, so they are pickled in batches.
+  pickled before the next is requested. Only numbers, which can't change, are pickled in batches.
 - Feeding pauses when the peer asks for that, or when the caller has begun to read results and is
   more than `AHEAD_TASKS_MAX` tasks behind.
 """
@@ -26,12 +26,12 @@ from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
 
 CALLER_S = 0.005
-"""The time for which `map` feeds in the calling thread. This saves short maps the 0.1 ms that a new
-thread costs.
+"""The time for which `map` feeds in the calling thread. A short map finishes feeding within this
+time, and so avoids the 0.1 ms that starting a thread costs.
 """
 AHEAD_TASKS_MAX = 1 << 18
-"""The largest number of tasks that are sent ahead of the caller's reading. Without a limit, an
-endless input would fill the peer's disk.
+"""The largest number of tasks that have been sent but whose results the caller hasn't read. Without
+a limit, an endless input would fill the peer's disk.
 """
 FIRST_BUDGET = 1
 """The size of the first batch of numbers from an iterator. It is small so that work starts at once.
@@ -170,8 +170,9 @@ def _feed_chunk(
 def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
     """Return whether `chunk` can be pickled at once, as a segment of its own.
 
-    It must hold only numbers. When a script is run again, segments must match those of the earlier
-    run, so a half-filled segment must not be ended early.
+    The chunk must hold only numbers. Also, when a script is run again, its segments must match
+    those of the earlier run. In that case the chunk is not allowed to end a half-filled segment
+    early.
     """
     return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
 

@@ -37,8 +37,8 @@ class _LazyCondition(_RLock):
     """A lock that creates a real condition only when a thread waits on it, which is rare.
 
     A `threading.Condition` consists of eight objects that the garbage collector tracks, and
-    entering it runs Python code. With one for each future, that would be a third of the script's
-    cost for a trivial call.
+    entering it runs Python code. If each future had a real condition, that would account for a
+    third of the time that the script spends on a trivial call.
     """
 
     _real: threading.Condition | None = None
@@ -75,7 +75,8 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     """The pickled result or error, from the time the future is settled until it is unpickled."""
 
     def __init__(self) -> None:
-        # This repeats `Future.__init__` with a cheaper condition. A test checks that they match.
+        # This repeats `Future.__init__` with a cheaper condition. A test checks that both
+        # constructors stay in step.
         self._condition = _LazyCondition()
         self._state = PENDING
         self._result = None
@@ -157,7 +158,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait for the call and return its exception, like `concurrent.futures.Future.exception`.
 
-        The first call also writes the text that the task printed.
+        The first use of this method also shows the text that the task printed.
         """
         if self._state != FINISHED:
             super().exception(timeout)

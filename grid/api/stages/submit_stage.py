@@ -1,16 +1,16 @@
 """The stage that sends the calls of `grid.submit` to the peer, and the futures of those calls.
 
-A `SubmitStage` holds the submitted calls of one function; `grid.api.calls` chooses the stage for
-each call. The peer is the grid's daemon on this machine. The reader is the thread that receives its
-messages, and to settle a future means to mark it as done.
+A stage is a numbered group of calls. A `SubmitStage` holds the submitted calls of one function, and
+`grid.api.calls` chooses the stage for each call. The peer is the grid's daemon on this machine. The
+reader is the thread that receives the peer's messages. To settle a future means to mark it as done.
 
 - The calling thread sends an isolated call at once. Calls that follow in quick succession are
   buffered and sent together, in a message called a page.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
-- The stage's lock is never held while the user's code runs or futures are settled. The reader may
-  therefore take it.
-- A future is removed from its stage only after it was passed to `Callbacks`. An exiting script
-  waits for both, so it can't miss a future.
+- The stage's lock is never held while the user's code runs or futures are settled. The reader can
+  therefore take the lock without risking a deadlock.
+- A future is removed from its stage only after it was passed to `Callbacks`, which runs its
+  callbacks. An exiting script waits for the stages and for `Callbacks`, so it can't miss a future.
 - A worker may have no reader thread. A thread that waits for a future then reads the peer's
   messages itself, whether it waits in `result`, `concurrent.futures.wait` or `as_completed`.
 """
@@ -38,8 +38,8 @@ from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 PENDING_BYTES_MAX = 64 << 20
-"""The number of bytes that are buffered while the peer has asked for a pause. Beyond this, `submit`
-blocks.
+"""The most bytes of calls that are buffered while the peer has asked for a pause. Beyond this,
+`submit` blocks.
 """
 
 
@@ -175,7 +175,8 @@ class SubmitStage(Stage):
 
     def _notify_idle(self) -> None:
         with self.changed:
-            # `total` is set after the last call was added, so it must be read first.
+            # `total` is set only after the last call was added. Read it before `_futures`, or a
+            # call that is added between the two reads could be missed.
             if self.total is not None and not self._futures and not self.over:
                 self.over = True
                 self.session.stages.remove(self)
@@ -219,7 +220,8 @@ class SubmitStage(Stage):
 
     def _wait_for_calls(self) -> None:
         self.flush()
-        # Calls remain buffered if the peer has asked for a pause.
+        # `flush` sends nothing while the peer has asked for a pause, so repeat it until the buffers
+        # are empty.
         while (self._writer.count or self._segments) and not self.over:
             self.session.wait(self.changed, lambda: not self.held or self.over)
             self.flush()
@@ -239,8 +241,10 @@ class GridFuture(OrderedFuture):
     waits_in_session = False
     """True if threads must wait for this future through `Session.wait`.
 
-    A thread that just slept might never be woken. That is the case if there may be no reader
-    thread, or if a callback created the future and so may block the callback thread.
+    This is necessary in two cases, in which a thread that simply slept might never be woken:
+
+    - The process may have no reader thread.
+    - A callback created the future, so the callback thread itself may be the one that waits for it.
     """
 
     def __init__(self, session: Session) -> None:
@@ -262,7 +266,8 @@ class GridFuture(OrderedFuture):
         try:
             exceptions.throw(exceptions.adopt(error))
         finally:
-            # The error's traceback refers to this frame, so these variables would form a cycle.
+            # The error's traceback refers to this frame. Delete these variables, because they would
+            # otherwise form a reference cycle.
             del self, error
 
     def exception(self, timeout: float | None = None) -> BaseException | None:

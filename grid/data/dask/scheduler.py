@@ -3,13 +3,13 @@
 We reuse `get_async`, the loop behind Dask's local schedulers, and give it a `submit` function that
 starts tasks on the grid instead of in a pool.
 
-- A script that is restarted after a failure must make the same calls to reuse their results. A node
-  is therefore submitted as soon as its inputs are ready, whatever the size of the grid. `nodes.py`
-  removes the other source of differences, which is Dask's random keys.
+- A script that is restarted after a failure can reuse recorded results only if it makes the same
+  calls. The calls must not depend on the size of the grid, so a node is submitted as soon as its
+  inputs are ready. They must not depend on Dask's random keys either, so `nodes.py` replaces those.
 - A large result stays on the machine that computed it. The script receives only a reference, unless
-  the result is one that the user asked for.
-- Trivial nodes run in the script: aliases, constants, and nodes that select an item which was
-  returned separately. So does the final concatenation of partitions.
+  the user asked for that result.
+- Trivial nodes run in the script: aliases, constants, and nodes that select one item of a result
+  whose items were stored separately. The final concatenation of partitions also runs in the script.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ def get(graph: Any, keys: Any, num_workers: int | None = None, **options: Any) -
     )
     run = _Run(graph, list(flatten([keys])), calls)
     limit = num_workers or config.get("num_workers", None) or AHEAD_TASKS_MAX
-    # A user's cache keeps results for later graphs, so we may only install our own cache, which
-    # discards stored results, if there is none.
+    # Our cache discards stored results when this graph is done with them. A user's cache keeps
+    # results for later graphs, so install ours only if the user has none.
     if config.get("cache", None) is None and "dask.cache" not in sys.modules:
         options.setdefault("cache", run.results)
     try:
@@ -108,8 +108,8 @@ class _Run:
         self._read_whole = set(wanted)
         """The keys whose results are needed as a whole, and not only item by item."""
         # Number all nodes by a breadth-first search from the wanted keys, which gives the same
-        # numbers in every run. `anonymize` is called only because it appends a node's dependencies
-        # to this list.
+        # numbers in every run. `anonymize` is called only for its side effect: it appends the
+        # node's dependencies to `self._number.keys`, which this loop then visits.
         for key in self._number.keys:
             if (node := graph.get(key)) is not None:
                 anonymize(node, self._number, lambda value: value)

@@ -1,6 +1,6 @@
 """The body of the script that the command `grid sql` runs as a job.
 
-It runs one query and writes the result to a file, which the command then prints or delivers.
+It runs one query and writes the result to a file, which the command then prints or saves.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from grid.api.errors import GridError
 from grid.data.sql import query
 
 TERMINAL_ROWS = 100
-"""The number of rows shown on a terminal, where more would scroll by. `--format table` shows
-all.
+"""The number of rows that are shown on a terminal, because a longer result would scroll out of
+view. `--format table` shows all rows.
 """
 
 
@@ -29,7 +29,7 @@ def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
             Path(path).write_text(query.explain(text, **sources) + "\n", "utf-8")
         elif form == "preview":
             result = query.sql(text, **sources)
-            more = " All of them: --format table, or -o FILE" * (len(result) > TERMINAL_ROWS)
+            more = " To see all rows, use --format table or -o FILE" * (len(result) > TERMINAL_ROWS)
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         else:
             query.sql(text, **sources).write(path, form)

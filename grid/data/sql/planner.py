@@ -29,9 +29,10 @@ from grid.data.sql.stages import Cutter, Stage
 from grid.data.sql.table import Table, plain
 
 PARTITION_BYTES = 1 << 30
-"""The largest share of the tables for one partition, measured in memory and over all columns.
+"""The most table data for one partition, which is the share of a stage that one task processes.
 
-At this size, losing a task wastes only seconds of work.
+The size is measured in memory and over all columns. At this size, losing a task wastes only seconds
+of work.
 """
 SPLIT_BYTES_MIN = 1 << 20
 """The size below which a file is not divided among tasks."""
@@ -51,9 +52,9 @@ _DERIVED = re.compile(
     r"|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])"
     r"|nullable |non-null "
 )
-"""The parts of an operator's description that depend on its input.
+"""The parts of an operator's description that depend on the operator's input.
 
-Cutting a plan changes them, so they are ignored when descriptions are compared.
+Dividing a plan into stages changes these parts, so they are ignored when descriptions are compared.
 """
 
 
@@ -104,7 +105,7 @@ def plan_query(
             reason = (
                 error
                 if isinstance(error, Unsplittable)
-                else f"its plan can't be sent ({str(error)[:100].splitlines()[0]})"
+                else f"its plan can't be sent to workers ({str(error)[:100].splitlines()[0]})"
             )
             stages, texts = [], [f"One task runs this query: {reason}.", whole().display_indent()]
         return Plan(schema, stages, _tidied("\n".join(texts), list(tables)) if explain else "")
@@ -168,8 +169,9 @@ def _may_need_row_check(logical: str) -> bool:
 def _scalars(physical: Any) -> Iterator[Any]:
     """Yield the plans of the scalar subqueries that may return several rows.
 
-    SQL requires an error in that case. A distributed plan turns these subqueries into joins, which
-    would silently multiply rows. Each therefore gets an extra stage that counts its rows.
+    SQL requires an error if a scalar subquery returns several rows. A distributed plan turns these
+    subqueries into joins, which would silently multiply rows instead. Each such subquery therefore
+    gets an extra stage that counts its rows.
     """
     for index, below in enumerate(physical.children()):
         if index and physical.display().startswith("ScalarSubqueryExec"):
@@ -182,8 +184,8 @@ def _scalars(physical: Any) -> Iterator[Any]:
 
 
 def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
-    """Cut the plans of the `scalars` subqueries and then the query's `physical` plan into
-    stages.
+    """Divide the plans of the subqueries in `scalars`, and then the query's own plan, `physical`,
+    into stages.
     """
     cutter = Cutter(functools.partial(_reader, context))
     for each in (*scalars, physical):
@@ -245,7 +247,9 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
         if loaded.partition_count != node.partitions or (
             node.text and _DERIVED.sub("", text) != _DERIVED.sub("", node.text)
         ):
-            raise Unsplittable(f"its {text.partition(':')[0]} changes when it is sent")
+            raise Unsplittable(
+                f"its {text.partition(':')[0]} operator changes when it is sent to workers"
+            )
         if node.inputs and node.inputs[0].stage is not None:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return

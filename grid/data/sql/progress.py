@@ -1,7 +1,8 @@
 """Shows a query's progress as a one-line bar on the script's terminal.
 
-A submitted script has no terminal. In that case the command that follows the job shows the progress
-instead, under the names of the tasks' functions. `Named` makes those names meaningful.
+A submitted script has no terminal. In that case the command that watches the job, such as `grid
+submit`, shows the progress instead. That command labels the tasks with the names of their
+functions, so `Named` gives each function a meaningful name.
 """
 
 from __future__ import annotations

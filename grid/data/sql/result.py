@@ -89,7 +89,9 @@ class Result:
         """
         chosen = format or formats.of_path(path)
         if chosen not in formats.WRITERS:
-            raise ValueError(f"{chosen!r} is no format: choose one of {', '.join(formats.WRITERS)}")
+            raise ValueError(
+                f"{chosen!r} is not a known format: choose one of {', '.join(formats.WRITERS)}"
+            )
         with formats.created(path) as out:
             formats.WRITERS[chosen](self.batches(), out)
 

@@ -1,20 +1,21 @@
 """The file source of `grid.windows`, which reads new lines from a file, a folder or a pattern.
 
 Each read is a task. It gets a `Position` that says how far each file has been read, and returns the
-new lines with the next position. A line is returned only once its newline has been written, unless
-the stream doesn't follow its source.
+new lines with the next position. If the stream waits for new data (`follow=True`), a line is
+returned only once its newline has been written.
 
-The difficulty is log rotation. A log may be renamed, which keeps its inode, or copied and then
-truncated, which doesn't. Neither the name nor the inode therefore identifies a file reliably. We
-identify it by a fingerprint, which is a hash of the start and the end of the bytes read so far. A
-file that matches no known fingerprint is new and is read from its beginning.
+The difficulty is log rotation. A log may be renamed, in which case its lines keep their inode. It
+may also be copied and then truncated, in which case its lines move to a new inode. A file therefore
+can't be identified reliably by its name or by its inode. We identify it by a fingerprint, which is
+a hash of the start and the end of the bytes read so far. A file that matches no known fingerprint
+is new and is read from its beginning.
 
 For example, suppose that 500 bytes of `app.log` have been read when it is copied to `app.log.1` and
 truncated. The fingerprint then matches `app.log.1`, which continues at byte 500, and `app.log`
 starts again at byte 0.
 
-Records are grouped into partitions, within which they are in order. If the source is a single file,
-that file and its rotated versions form one partition. Otherwise each file is a partition.
+Lines are grouped into partitions, and are in order within each partition. If the source is a single
+file, that file and its rotated versions form one partition. Otherwise each file is a partition.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ class Mark(NamedTuple):
     offset: int
     fingerprint: bytes
     stamp: tuple[int, int] | None
-    """The file's size and modification time at that read, or None if the read stopped early."""
+    """The file's size and modification time when it was last read, or None if that read stopped
+    before the end of the file.
+    """
 
 
 class Position(NamedTuple):
@@ -59,8 +62,8 @@ class Position(NamedTuple):
     machine: str
     """The host name of the machine that did the read."""
     folder: int
-    """The inode of the source's folder. Another machine may continue only if it sees the same
-    inode.
+    """The inode of the source's folder. Another machine may continue the stream only if it sees the
+    same inode, which indicates that both machines share the folder.
     """
 
 
@@ -99,8 +102,8 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         and sandbox_messages.hides(source, session.setup.sandbox)
     ):
         raise GridError(
-            f"{sandbox_messages.hidden_path_message(folder, session.setup)}; if only some have it, "
-            "tag them and pass tags=[...]"
+            f"{sandbox_messages.hidden_path_message(folder, session.setup)}; "
+            "if only some machines have it, tag them and pass tags=[...]"
         )
     listed = _list(source, single)
     missing = not os.path.isfile(source) if single else not listed and not follow
@@ -113,7 +116,7 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
     if position is not None and position.machine != machine and position.folder != after.folder:
         raise OSError(
             f"{machine} and {position.machine} each have their own {source}: "
-            "tag one of them and pass tags=[...]"
+            "tag one of these machines and pass tags=[...]"
         )
     try:
         batch = _read_all(listed, position, after, source if single else "", follow)
@@ -167,7 +170,7 @@ def _read_all(
         if more and not data and room == BATCH_BYTES < status.st_size - offset:
             raise ValueError(
                 f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: "
-                "a stream reads lines of text"
+                "a stream can read only text that is divided into shorter lines"
             )
         room, offset = 0 if more else room - len(data), offset + len(data)
         partition = single or status.st_ino
@@ -218,7 +221,7 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
         if mark.stamp is None:
             raise OSError(
                 f"{mark.path} was removed before the stream had read all of it: "
-                "keep its files for longer"
+                "keep the source's files for longer"
             )
     return {path: found[path] for path in listed if path in found}
 

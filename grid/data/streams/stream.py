@@ -39,7 +39,9 @@ from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, s
 CHUNK_RECORDS: Final = 4_000
 """The number of records that one task aggregates, which takes some tens of milliseconds."""
 UNSAVED_BATCHES_WARN: Final = 200
-"""The number of batches after which a stream without checkpoints warns that the job's log grows."""
+"""The number of batches after which a stream without checkpoints prints a warning. Without
+checkpoints, the job's log (its record of all calls and results) grows without limit.
+"""
 
 
 @dataclass
@@ -142,7 +144,7 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         read = kafka.read
     elif "://" in source:
         raise ValueError(
-            f"{source} is no source of a stream: give a path, "
+            f"{source} is not a supported stream source: give a path, "
             "tcp://HOST:PORT or kafka://HOST:PORT/TOPIC"
         )
     elif (
@@ -159,8 +161,8 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
         and os.path.abspath(source).startswith(folder.current.copy.root)
     ):
         raise ValueError(
-            f"{source} is the job's own copy, which doesn't grow: give an absolute path, "
-            "or follow=False"
+            f"{source} names the job's own copy of the file, which doesn't grow: "
+            "give an absolute path, or pass follow=False"
         )
     once = calls.options(pure=False, tags=tags)
     return contextlib.nullcontext(
@@ -193,22 +195,24 @@ def _run(
                     loop.save((progress, state))
             elif batches == UNSAVED_BATCHES_WARN:
                 warn(
-                    "the job's record keeps all of this stream: "
-                    "pass state={...} with what your loop remembers"
+                    "this stream makes no checkpoints, so the job's log keeps all of its data: "
+                    "pass state={...} with the values that your loop keeps between windows"
                 )
 
 
 def _may_save(variables: LoopState, source: Source) -> bool:
-    """Return whether to save a checkpoint, and warn if the user's loop keeps state outside `state`.
+    """Return whether to save a checkpoint. Warn if the user's loop changes a variable outside
+    `state`.
 
     A takeover from a checkpoint would reset such a variable, so the stream then skips its
-    checkpoints. A socket is the exception, because it can't be read again and so depends on them.
+    checkpoints. A TCP source is the exception: it can't be read again, so it always needs
+    checkpoints.
     """
     needed = isinstance(source, tcp.Socket)
     if name := variables.forgotten():
         harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
         warn(
-            f"the loop changes `{name}`, {harm}: write state[{name!r}] in its place",
+            f"the loop changes `{name}`, {harm}: use state[{name!r}] instead",
             about=f"stream {name}",
         )
     return needed or not name
@@ -233,14 +237,16 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
 
 
 def _report_late(progress: _Progress, ended: bool) -> None:
-    """Print the number of late events at the first one, whenever it has doubled, and at the end."""
+    """Print the number of late events when the first arrives, whenever the number has doubled, and
+    at the end of the stream.
+    """
     late = progress.open.late
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):
         progress.late_told = late
         so_far = "" if ended else " so far"
         events = "1 event" if late == 1 else f"{late:,} events"
         print(
-            f"grid: {events} came too late for a window{so_far}: raise lateness=",
+            f"grid: {events} came too late for a window{so_far}: increase the lateness argument",
             file=sys.stderr,
         )
 

@@ -63,7 +63,7 @@ async def test_who_never_kept_a_job_makes_nobody_its_replica(
         assert replicas is not None
         for signer in (world[3], world[1]):  # made up, and copied from an announcement
             lineage = extend((), job_id(signed.payload), world[2].id, signer.identity)
-            with pytest.raises(RefusedError, match="ever kept"):
+            with pytest.raises(RefusedError, match="ever a replica"):
                 await replicas.request(world[3].id, Enlist(signed, Branch(), lineage=lineage))
 
 

@@ -1,11 +1,11 @@
 """The SQL tables that are not plain files: database tables, lake tables (Delta, Iceberg) and views.
 
-The data of each is turned into Parquet files before the query is planned. A view's text, a
-database's rows and a lake table's files can change at any time, so they are always read by tasks. A
-task's result is recorded, and a script that is restarted after a failure therefore sees the same
-data.
+The data of such a table is turned into Parquet files before the query is planned. A view's text, a
+database's rows and a lake table's files can change at any time, but a script that is restarted
+after a failure must see the same data again. These sources are therefore always read by tasks,
+because a task's result is recorded.
 
-- `gather.py` collects all tables of a query. Read it first.
+- `gather.py` collects all tables of a query. Start with this file.
 - `places.py` parses the path or URL of a table.
 - `databases.py` reads a database table, with the dialects in `postgres.py` and `sqlite.py`.
   `pushdown.py` writes the SELECT that fetches only what the query needs.

@@ -64,8 +64,9 @@ def kinds(query: str, tables: Iterable[str]) -> set[str]:
 
 
 def _read_signed(name: str) -> bytes:
-    """Read a view's file from the grid. Raises SqlError unless a member that may submit signed
-    it.
+    """Read a view's file from the grid.
+
+    Raises SqlError unless the file was signed by a member that is allowed to submit jobs.
     """
     url = f"{FOLDER}/{name}.json"
     info = fs.stat(url)
@@ -74,7 +75,7 @@ def _read_signed(name: str) -> bytes:
             f"Fetch it (grid get {url} {name}.view.json), read it, then sign it: "
             f"grid put {name}.view.json {url}"
         )
-        raise SqlError(f"the view {name} is not signed by a member that may submit. {how}")
+        raise SqlError(f"the view {name} is not signed by a member that may submit jobs. {how}")
     with info.open() as file:
         return file.read()
 
@@ -82,8 +83,8 @@ def _read_signed(name: str) -> bytes:
 class Views:
     """The collection of views that this machine can use.
 
-    On a grid, the methods raise NoPeer if this machine's peer is not running. They may also raise
-    OSError.
+    On a grid, the methods raise NoPeer if this machine's peer (the grid's daemon) is not running.
+    They may also raise OSError.
     """
 
     def __init__(self, home: str = "") -> None:
@@ -145,11 +146,12 @@ class Views:
             (self.folder / f"{name}.json").unlink()
 
     def closure(self, names: Iterable[str], within: tuple[str, ...] = ()) -> dict[str, View]:
-        """Return the views in `names` and all views that they use, with each after those that it
-        uses.
+        """Return the views in `names` and all views that they use. Each view follows its
+        dependencies.
 
-        Names that are not views are skipped. `within` names the views that are being defined, which
-        none of these may use. Raises SqlError if a view uses itself, directly or indirectly.
+        Names that are not views are skipped. `within` names the views that are currently being
+        defined, so using one of them counts as a cycle. Raises SqlError if a view uses itself,
+        directly or indirectly.
         """
         found: dict[str, View] = {}
 
