@@ -16,7 +16,7 @@ class Terminated(KeyboardInterrupt):
 
 @contextlib.contextmanager
 def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Iterator[None]:
-    """Install `handler` for the signals `numbers` during the block, then restore the old ones."""
+    """Install `handler` for the given signals during the block, then restore the old handlers."""
     old = {number: signal.signal(number, handler) for number in numbers}
     try:
         yield

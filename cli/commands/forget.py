@@ -59,10 +59,10 @@ def _report(result: Mapping[str, Any]) -> None:
     if names := [clean(machine["name"]) for machine in result["removed_from"]]:
         console.say(f"job {job} is removed from {listed(names, len(names))}")
     elif not result["kept_on"]:
-        console.say(f"job {job} was removed already")
+        console.say(f"job {job} has already been removed")
     for machine in result["kept_on"]:
         console.say(
             f"{clean(machine['name'])} still keeps job {job}: {clean(machine['reason'])}", "yellow"
         )
     if result["kept_on"]:
-        console.say(f"When that has changed, type: grid forget {job}")
+        console.say(f"To try again later, type: grid forget {job}")

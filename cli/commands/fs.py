@@ -153,7 +153,8 @@ def rm(
     for url in urls:
         if not remote(url):
             raise UsageError(
-                "grid:// is everybody's files", "to remove them all: grid rm -r 'grid://*'"
+                "grid:// is the root folder, which contains every member's files",
+                "to remove them all: grid rm -r 'grid://*'",
             )
         try:
             found |= matches(url)
@@ -163,7 +164,7 @@ def rm(
     for top, files in found.items():
         if files[0].path != top and not recursive:
             raise ControlError(
-                "folder", f"grid://{top} is a folder", "to remove all that is in it, add -r"
+                "folder", f"grid://{top} is a folder", "to remove it and its contents, add -r"
             )
     _report(fs.remove(*found, recursive=recursive), "removed")
 
@@ -193,14 +194,14 @@ def mv(
     *sources, url = urls
     if not sources:
         raise UsageError(
-            "say what to rename, and to what",
+            "both a source and a new name are required",
             "for example: grid mv grid://draft.csv grid://final.csv",
         )
     target, tops = remote(url), [top for source in sources for top in matches(source)]
     into = len(tops) > 1 or (not replace and (url.endswith("/") or is_folder(target)))
     moves = {f"{target}/{posixpath.basename(top)}" if into else target: top for top in tops}
     if len(moves) < len(tops):
-        raise UsageError("several of these have the same name", "move them into different folders")
+        raise UsageError("several sources have the same name", "move them into different folders")
     _report(
         sum(fs.rename(top, to, not no_clobber, replace=replace) for to, top in moves.items()),
         "moved",
@@ -252,17 +253,17 @@ def fsck(
         if few := report["under_replicated"]:
             console.data(
                 f"{plural(few, 'file')} with fewer than {report['wanted']} copies: "
-                "more are made where there is room"
+                "more copies will be made on machines that have free space"
             )
         if lost := report["unavailable"]:
             names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
             console.data(
-                f"{plural(lost, 'file')} without a good copy on any machine that answers, "
+                f"{plural(lost, 'file')} without a good copy on any reachable machine, "
                 f"such as {names}"
             )
         if report["stale"]:
             console.say(
-                f"{fs.STALE}, and no space is freed. If they are lost for good: "
+                f"{fs.STALE}, and no space is freed. If those machines are permanently lost: "
                 "grid fsck --accept-loss",
                 "yellow",
             )

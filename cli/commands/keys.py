@@ -23,8 +23,8 @@ from cli.peer_process.migrating import open_migrated
 from grid.ipc.control_client import ControlError
 
 KEY_BYTES_MAX = 1 << 20
-"""The most bytes that are read from a key file. A real one holds only the key and a limited number
-of membership records.
+"""The maximum number of bytes that are read from a key file. A real key file is smaller, because it
+holds only the key and a limited number of membership records.
 """
 
 
@@ -53,7 +53,8 @@ def keys(
     """Export a recovery key, or import one to make this machine an admin."""
     if file == "-" and (sys.stdout if action is Action.export else sys.stdin).isatty():
         raise UsageError(
-            "a recovery key is a secret that belongs in a file", f"grid keys {action} FILE"
+            "a recovery key is a secret, so it must go through a file and not the terminal",
+            f"grid keys {action} FILE",
         )
     try:
         (_export if action is Action.export else _import)(file)
@@ -68,8 +69,8 @@ def _export(file: str) -> None:
     with client:
         if file == "-":
             made = client.call("export_key")
-            # The shell may have created the redirected file with a mode that lets other users read
-            # it.
+            # If stdout is redirected to a file, the shell may have made that file readable by other
+            # users. The key is a secret, so restrict the file to its owner.
             if stat.S_ISREG(os.fstat(1).st_mode):
                 os.fchmod(1, 0o600)
         else:
@@ -88,7 +89,8 @@ def _export(file: str) -> None:
     if file == "-":
         console.raw(made["key"].encode())
     console.say(
-        "Keep this recovery key away from this machine: whoever has it is an admin of the grid."
+        "Store this recovery key somewhere safe, not on this machine. "
+        "Anyone who has the key is an admin of the grid."
     )
     console.say(
         f"To use it: grid keys import FILE. If it gets lost: grid revoke {short(made['id'])}", "dim"

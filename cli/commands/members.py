@@ -24,7 +24,9 @@ from grid.peer.home import ConfigError, Home, parse_duration
 STOP_TIMEOUT_S = 10.0
 """The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 NAMED_MAX = 100
-"""The most machines that one message names. The output of `--json` lists all of them."""
+"""The maximum number of machines that one message names. The output of `--json` lists all of
+them.
+"""
 
 
 class RoleName(enum.StrEnum):
@@ -78,7 +80,7 @@ def invite(
 ) -> None:
     """Print an invite for another machine. There, type: grid join - <<<INVITE"""
     if list_ and revoke is not None:
-        raise UsageError("--list and --revoke don't go together")
+        raise UsageError("--list and --revoke can't be used together")
     if list_:
         _list_invites()
         return
@@ -100,7 +102,7 @@ def invite(
         days = INVITE_LIFETIME_S_MAX // 86_400
         console.say(
             f"This invite lasts {days} days, not {clean(expires)}: that is the limit. "
-            "Run grid invite again then."
+            "Run grid invite again when it has expired."
         )
     if json:
         console.record({"invite": text, **terms})
@@ -133,7 +135,7 @@ def _list_invites() -> None:
         console.record(found)
     elif rows:
         console.lines(table(["id", "role", "used", "expires in", "used by"], rows))
-        console.say("To end one: grid invite --revoke ID", "dim")
+        console.say("To revoke an invite: grid invite --revoke ID", "dim")
     else:
         console.say("This machine has no invite that can still be used")
 
@@ -159,7 +161,8 @@ def _revoke_invite(text: str) -> None:
     console.say(f"Invite {short(done['id'])} is revoked. {_confirmations(done['told'])}")
     if done["used_by"]:
         console.say(
-            f"Already in with it: {clean(listed(done['used_by'], NAMED_MAX))}. To throw one out: "
+            "These machines have already joined with the invite: "
+            f"{clean(listed(done['used_by'], NAMED_MAX))}. To remove a machine: "
             "grid revoke NAME"
         )
 
@@ -189,10 +192,12 @@ def revoke(
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
     done = _call("revoke", **params, ask=not json and sys.stdin.isatty())
-    # A reply without "told" (the number of machines notified) is a preview to be confirmed.
+    # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
+    # revoked yet, and the user must confirm first.
     if "told" not in done:
         console.say(
-            "These came in through it and would go, too (--keep PEER spares one): "
+            "These machines joined through that machine and would also be revoked "
+            "(use --keep PEER to keep one): "
             f"{_machines(done['revoked'][1:])}"
         )
         typer.confirm("Revoke them all?", abort=True, err=True)
@@ -203,7 +208,8 @@ def revoke(
     console.say(f"Revoked {_machines(done['revoked'])}. {_confirmations(done['told'])}")
     if done["kept"]:
         console.say(
-            f"These came in through it and stay: {_machines(done['kept'])}. "
+            "These machines joined through a revoked machine and remain members: "
+            f"{_machines(done['kept'])}. "
             "Revoke any that you don't know."
         )
 
@@ -221,10 +227,10 @@ def _machines(machines: list[dict[str, Any]]) -> str:
 def _confirmations(count: int) -> str:
     """Return a sentence that says that `count` other machines have confirmed a revocation."""
     if not count:
-        return "No other machine has heard of it yet: they will when they meet this one."
+        return "Other machines will learn of the revocation when they connect to this machine."
     return (
         f"Confirmed by {plural(count, 'other machine')}; "
-        "any others hear of it as soon as they are on."
+        "any others will learn of the revocation when they come online."
     )
 
 
@@ -271,7 +277,7 @@ def leave(
             return
         if forget or not service.remove(home):
             raise
-        console.say("The peer didn't run. It is no longer started with this machine")
+        console.say("The peer was not running. Its service has been removed")
         return
     with client:
         for name, data, _body in (
@@ -297,7 +303,7 @@ def _report_left(result: dict[str, Any], back: str) -> None:
 
 
 def _wait_until_free(home: Home) -> None:
-    """Wait until the peer releases the lock on its data folder, so that `grid join` can follow."""
+    """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds."""
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(ConfigError), home.lock():

@@ -243,7 +243,7 @@ def submit(
         raise UsageError(f"--seed {seed} is not between 0 and {SEED_MAX}")
     if json and not detach:
         raise UsageError(
-            "--json needs --detach: otherwise stdout is the script's",
+            "--json needs --detach, because otherwise stdout carries the script's output",
             "follow with: grid logs -f --json",
         )
     if local is not None and detach:
@@ -345,9 +345,9 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 
 
 def _detached(job: Job, home: Home, stream: Stream) -> int:
-    """Show the progress of a detached submit, and return the exit status once it is accepted.
+    """Show the progress of `--detach`, and return the exit status once the job is accepted.
 
-    The peer accepts the job when this machine may be switched off. The job's id is printed to
+    The peer accepts the job as soon as this machine can be switched off. The job's id is printed to
     stdout, and all messages go to stderr.
     """
     submitted = warning = ""
@@ -380,7 +380,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
         id_ = short(submitted)
         console.say(
             f"Interrupted: {job.called} ({id_}) is running, but leave this machine on: "
-            "no other one is ready for it"
+            "no other machine is ready to take over the job"
         )
         console.say(f"Follow: grid logs -f {id_}. To cancel it: grid cancel {id_}")
         return DETACHED
@@ -403,7 +403,7 @@ def _remaining(samples: Sequence[tuple[float, int]]) -> str:
 
 def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
     id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
-    # A peer of an earlier release does not send "can_close".
+    # A peer of an earlier release does not send "can_close", so missing keys are skipped.
     if console.json:
         console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
         if warning:
@@ -422,7 +422,8 @@ def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> Non
     if failure := accepted.get("failure"):
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif for_people or close:
-        # A running job has either copies or a warning that it has none. With neither, it has ended.
+        # For a running job, the peer reports either the machines that have copies or a warning. If
+        # it reports neither, the job has already ended.
         state = "is running" if close else "is done"
         console.say_line(
             [
@@ -522,8 +523,9 @@ def pack_job(job: Job, staging: Path) -> Any:
 def _is_given_input(job: Job) -> bool:
     """Return whether to send this command's stdin with the job, although `--stdin` is absent.
 
-    That is the case if stdin is a file or pipe and the script reads it, as in `sort names | grid
-    submit job.py`, unless the script's header names another input.
+    The input is sent if stdin is a file or pipe and the script reads it, as in `sort names | grid
+    submit job.py`. It is not sent if the script's header (its `# /// script` comment) names another
+    input.
     """
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode
@@ -543,7 +545,7 @@ def _stdin_file(text: str, staging: Path) -> Path:
     if text != "-":
         if not Path(text).is_file():
             raise UsageError(f"no such file for --stdin: {text}", "")
-        # The path must be absolute, because the peer has another working folder.
+        # The path must be absolute, because the peer runs in a different working folder.
         return Path(text).absolute()
     path = staging / "stdin"
     stdin = sys.stdin.fileno()
@@ -562,7 +564,8 @@ def _environment(words: list[str]) -> dict[str, str] | None:
         name, equals, value = word.partition("=")
         if not name or not name.isprintable() or " " in name:
             raise UsageError(
-                f"{word!r} is no environment variable", "write --env NAME or --env NAME=VALUE"
+                f"{word!r} is not a valid environment variable name",
+                "write --env NAME or --env NAME=VALUE",
             )
         if not equals and name not in os.environ:
             raise UsageError(

@@ -1,9 +1,8 @@
 """Writes all output of the program `grid`, through the single instance `console`.
 
-Data goes to stdout, and messages for the user go to stderr. Colours are used only on a terminal
-that supports them. So are live lines, which are lines such as progress bars that stay at the bottom
-of the screen and are redrawn in place. Every write erases the live lines first and draws them again
-afterwards.
+Data goes to stdout, and messages for the user go to stderr. Colours and live lines are used only on
+a terminal that supports them. Live lines, such as progress bars, stay at the bottom of the screen
+and are redrawn in place. Every write erases the live lines first and draws them again afterwards.
 
 Messages may contain text from other machines, so control characters are removed from them. A job's
 own output is passed on byte for byte, unless it goes to a terminal. In that case
@@ -57,7 +56,7 @@ class Console:
         self._busy_with = ""
         self._busy_over = threading.Event()
         self._busy: threading.Thread | None = None
-        # These record whether the last write to stdout, and to stderr, ended a line.
+        # These flags are true if the last write to stdout or stderr, respectively, ended a line.
         self._at_line_start = True
         self._at_error_line_start = True
         self._screen = Screen()
@@ -162,7 +161,10 @@ class Console:
             self._draw()
 
     def busy(self, text: str) -> None:
-        """Show `text` and a timer as a live line, from one second on until the next output."""
+        """Show `text` and a timer as a live line, which appears after one second.
+
+        The next output removes the line.
+        """
         self._busy_with = text
         if self._busy is None and is_terminal(sys.stderr):
             self._busy_over.clear()

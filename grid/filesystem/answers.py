@@ -22,15 +22,15 @@ PAGE_ROWS: Final = (1 << 20) // (PATH_BYTES_MAX + 2 * FILE_BYTES)
 message.
 """
 LISTINGS_MAX: Final = 32
-"""The number of unfinished listings that are kept. If there are more, the oldest is dropped and its
-reader must start again.
+"""The maximum number of partly read listings that are kept. Beyond this number, the oldest listing
+is dropped, and the client that was reading it must start again.
 """
 EXAMPLES_MAX: Final = 10
 """The number of unavailable files that a health report names."""
 
 
 class Listings:
-    """The unsent rows of the listings that are being read, stored under random cursors."""
+    """The unsent rows of each listing in progress, keyed by a random token called a cursor."""
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng

@@ -18,14 +18,15 @@ as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
   index.
 - Each catalogue has a *clock*, a version vector that summarises all the dots that it has seen.
 
-If the other side's clock covers a file's dot but that side lacks the file, it has removed the file.
+If the other side lacks a file although its clock covers the file's dot, that side removed the file.
 If its clock does not cover the dot, the file is new. For example, both sides start with the file a.
 Side 1 removes a, while side 2 writes b. Side 1 has seen the dot of a but not the dot of b, so the
 merged catalogue contains only b.
 
 A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
-incoming file goes to `lost+found`. A peer that is only a worker could invent a history, so a merge
-from such a peer also moves to `lost+found` every file that it would remove or replace.
+incoming file goes to `lost+found`. A peer with only the worker role is less trusted and could
+invent a history. When its catalogue is merged, files that would be removed or replaced are
+therefore moved to `lost+found` too.
 """
 
 from __future__ import annotations
@@ -61,20 +62,22 @@ from grid.replication.raft.limits import SNAPSHOT_BYTES_MAX
 from grid.storage.blobs.blob import BlobId, blob_id
 
 PATH_BYTES_MAX: Final = 1024
-"""The length of the longest path, which is the same as in Amazon S3."""
+"""The maximum length of a path in bytes. Amazon S3 has the same limit."""
 FILE_BYTES: Final = 200
 """The estimated size of one file's records in a snapshot of the catalogue, not counting its
 path.
 """
 BYTES_MAX: Final = SNAPSHOT_BYTES_MAX * 3 // 4
 """The limit on the estimated size of all files' records, which allows about 200,000 files. The rest
-of a snapshot is left for deleted contents and for merges.
+of the snapshot size limit is reserved for merges, and for the records of blobs that no path refers
+to any more.
 """
 HOLDERS_MAX: Final = 8
-"""The number of holders that are remembered for one blob, including unreachable ones."""
+"""The maximum number of holders (peers with a copy) recorded per blob, reachable or not."""
 OUTCOMES_MAX: Final = 8_192
-"""The number of recent events whose outcomes are remembered, so that an event that is sent again is
-applied only once. It exceeds the number of events that are committed during such a retry.
+"""The number of recent events whose outcomes are remembered, so that an event is applied only once
+even if its sender retries. The number exceeds the events that can be committed between the first
+attempt and the retry.
 """
 HISTORY_BYTES: Final = 10
 """The length of a history's id. The first element of a dot is this id followed by the Raft term in
@@ -99,12 +102,13 @@ class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
-    """The state of the catalogue. Encoding the fields gives its Raft snapshot.
+    """The state of the catalogue. Its Raft snapshot consists of the encoded fields.
 
     `awaited` is empty unless this history was started without a majority of the previous Raft
-    group. It then lists that group's voters, until it is confirmed that they cannot continue
-    another history. `merging` holds the hash and the received bytes of a catalogue that is arriving
-    in pieces.
+    group. In that case the history is *unconfirmed*, and `awaited` lists the previous group's
+    voters. A `Confirmed` event clears the list once those voters cannot continue a rival history.
+
+    `merging` holds the hash and the received bytes of another catalogue that is arriving in pieces.
     """
 
     files: dict[str, File] = {}
@@ -214,7 +218,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return errno.ENOTDIR
         if overwrite:
             return 0
-        # An unconfirmed history cannot promise that a path is unused, since another may have it.
+        # An unconfirmed history cannot guarantee that a path is unused, because a rival history may
+        # have a file there. The writer must try again later.
         return errno.EEXIST if path in self.files else errno.EAGAIN if self.awaited else 0
 
     def _remove(self, remove: Remove) -> Outcome:
@@ -327,10 +332,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Put the new files of a catalogue whose clock cannot be true into CONFLICTS, and change
-        nothing else.
+        """Handle a catalogue with an impossible clock by putting its new files into CONFLICTS.
 
-        The outcome's `path` is CONFLICTS.
+        No existing file is changed. The outcome's `path` is CONFLICTS.
         """
         new = {
             path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])
@@ -375,8 +379,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
                 self._link(path, theirs)
                 continue
             conflicts += 1
-            # Our file gets a new dot. A catalogue that was merged in the opposite direction has
-            # seen both old dots, so a later merge with it would remove the file.
+            # Both sides wrote this path, and we keep our file. A third replica may have merged the
+            # same two histories the other way round, and kept the other file. Its clock then covers
+            # our file's old dot, so a later merge with that replica would treat our file as
+            # removed. A new dot prevents this.
             if rival is not None:
                 self._link(path, replace(rival, dot=dot))
             if rival is None or rival.blob != theirs.blob:

@@ -1,19 +1,19 @@
 """Keeps this peer's copies of the contents of `grid://` files.
 
-A content is a blob, which is a file named by its hash. Writers and the file system's leader ask
-peers to hold copies of blobs, and the leader later releases them. This peer keeps a copy in three
-places:
+Each file's content is stored as a blob, which is a file named by its hash. Writers and the file
+system's leader ask peers to hold copies of blobs, and the leader later tells the peers to release
+(delete) them. This peer records a copy in three places:
 
 - The blob is in the peer's blob store, where it is pinned to protect it from eviction.
 - A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is
-  the durable record that the peer holds the copy. It also preserves the undamaged parts of a file
-  that the store deletes as damaged.
+  the durable record that the peer holds the copy. If the store deletes a damaged file, the link
+  also preserves the file's undamaged parts.
 - For a blob of several chunks, `sums/` has the hash of each chunk, which shows which parts are
   undamaged.
 
-A copy is confirmed only after it is on the disk, and only if it fits into the quota. A copy that
-was requested within the last LEASE_S is never released. The leader could otherwise delete it as
-garbage before the writer has given it a path.
+A copy is confirmed only after it is on the disk, and only if it fits into the quota. Each request
+to hold a copy also starts a *lease* of LEASE_S, during which the copy is never released. The leader
+could otherwise delete the blob as garbage before the writer has given it a path.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ from grid.storage.blobs.fetch import Fetcher
 OWNER: Final = "files"
 """The owner name under which the copies are pinned in the blob store."""
 SHARE: Final = 0.4
-"""The default quota, as a share of the disk space that is free or already used for copies. The
-blobs of jobs may take another half.
+"""The default quota, as a fraction of the disk space that is free or already used for copies. Jobs
+have a separate quota for their blobs.
 """
 LEASE_S: Final = 16.0
 """The time for which a requested copy cannot be released, so that its writer can give it a path. A
-writer that takes longer requests the copy again afterwards.
+writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
 """The time for which a verified copy is given to readers without being hashed again, provided that
@@ -63,11 +63,13 @@ SYNCS_MAX: Final = 64
 one batch.
 """
 BULK_BYTES: Final = 32 << 20
-"""The size of a request above which its downloads are dropped from the page cache. They would
-otherwise displace the data that this machine is working on.
+"""If a request's blobs total more than this, they are dropped from the page cache after the
+download. They would otherwise displace the data that this machine is working on.
 """
 INVENTORY_MAX: Final = 20_000
-"""The number of blob names in one page of the inventory, which takes 700 kB."""
+"""The maximum number of blob names in one page of the inventory, which is the list of copies that
+this peer reports to the leader. A full page takes 700 kB.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -116,7 +118,8 @@ class Holdings:
         self.copies: dict[BlobId, Copy] = {}
         self.damaged: dict[BlobId, None] = {}
         self.used_bytes = 0
-        # Starting from the clock makes the version differ from those of the previous process.
+        # The version starts from the clock, so that a restarted peer never repeats a version that
+        # the leader has already seen.
         self.version = int(boot_time_s() * 1e9)
         self.folder = folder
         self._fetcher = fetcher
@@ -246,7 +249,7 @@ class Holdings:
     def _link(self, blob: BlobId, path: Path, temp: Path) -> None:
         try:
             os.link(path, self.path(blob))
-        # A damaged copy is in the way, and is replaced atomically.
+        # A damaged copy already has this name, so replace it atomically.
         except FileExistsError:
             os.link(path, temp)
             try:
@@ -275,11 +278,11 @@ class Holdings:
         self.version += 1
 
     async def release(self, blobs: Sequence[BlobId], decided_s: float) -> None:
-        """Delete the copies of `blobs`, and also delete them from the store if they are only
-        cached.
+        """Delete the copies of `blobs`. Also delete the blobs from the store, unless they are in
+        use.
 
-        `decided_s` is a time on this peer's clock from just before the leader's decision. A copy
-        whose lease was still running at that time is kept.
+        `decided_s` is a time on this peer's clock from just before the leader decided to release
+        the copies. A copy whose lease was still running at that time is kept.
         """
         for blob in blobs:
             await trio.lowlevel.checkpoint()
@@ -301,8 +304,10 @@ class Holdings:
         self.store.pin(f"read:{self._tidied}", blob)
 
     def tidy(self) -> None:
-        """Drop the older pins of `lend`, and delete the released blobs that were still in use at
-        their release.
+        """Do the periodic cleanup.
+
+        This unpins the blobs that were lent before the previous call. It also tries again to delete
+        the blobs that `release` could not delete because they were in use.
         """
         self.store.unpin(f"read:{self._tidied - 1}")
         self._tidied += 1
@@ -332,7 +337,8 @@ class Holdings:
             return True
         with suppress(*BLOB_ERRORS, OSError):
             if await store.disk.run(files.hash_file, store.disk, path) == blob:
-                # The store's link to the file was deleted, or was lost in a power cut.
+                # The store's link to the file may have been deleted, or lost in a power cut. If so,
+                # restore it from our own link.
                 if not await store.intact(blob):
                     os.link(path, temp := self.temp())
                     await store.adopt(temp, durable=True, shared=True)

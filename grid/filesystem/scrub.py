@@ -35,8 +35,8 @@ SWEEP_S: Final = 10.0
 SCRUB_S: Final = 7 * 86_400.0
 """The interval at which every copy is hashed."""
 SALVAGE_AGAIN_S: Final = 60.0
-"""The interval between attempts to assemble a blob that has a chunk which is damaged on every
-peer.
+"""The time to wait before trying again to assemble a blob from undamaged chunks. An attempt fails
+if some chunk is damaged on every peer.
 """
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class Scrubber:
                 await each(damaged, self.repair, FETCHES_AT_ONCE)
                 if repaired := sum(blob not in holdings.damaged for blob in damaged):
                     log.warning(
-                        "files of grid:// were damaged on this machine's disk, and are mended: %d",
+                        "repaired %d files of grid:// that were damaged on this machine's disk",
                         repaired,
                     )
             holdings.tidy()

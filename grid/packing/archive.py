@@ -1,8 +1,9 @@
 """Writes a job's archive, the tar file that every machine unpacks before it runs the job's code.
 
-A script's archive is a snapshot of part of the user's disk. Its root is the parent of the deepest
-folder that contains the script, the working folder and all packed files. Relative paths and folder
-names are therefore the same on every machine as on the user's.
+A script's archive is a snapshot of part of the user's disk. To choose its root, we find the deepest
+folder that contains the script, the working folder and all packed files, and take that folder's
+parent. Relative paths and folder names are therefore the same on every machine as on the user's
+machine.
 
 Files keep their modes and modification times, and symbolic links are followed. The same files
 always give the same archive, byte for byte.
@@ -19,8 +20,8 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 
 BYTES_MAX = 64 << 20
-"""The total size of the files in an archive. It is limited because every machine unpacks the
-archive before its first task. Larger data is sent as input files (see `inputs.py`).
+"""The maximum total size of the files in an archive. The limit exists because every machine must
+unpack the archive before its first task. Larger data is sent as input files (see `inputs.py`).
 """
 
 
@@ -74,7 +75,7 @@ def refuse_key(fd: int, path: str | Path) -> None:
     if os.pread(fd, len(RECOVERY_KEY), 0) == RECOVERY_KEY.encode():
         message = (
             f"{path} would be sent with the job, but it is a recovery key: "
-            "whoever has it is an admin of the grid"
+            "anyone who has the key is an admin of the grid"
         )
         raise PackError(message, "move it off this machine, or at least out of this folder")
 

@@ -32,8 +32,8 @@ from grid.worker.processes.environment import REFUSED
 FOLDER = "session"
 """The name of the folder in the archive that holds the modules."""
 UNKNOWN_MAX = 8
-"""The number of attempts to resolve the lock file. Each failed attempt reveals distributions that
-the index lacks, and the next attempt omits them.
+"""The maximum number of attempts to resolve the lock file. A failed attempt can reveal
+distributions that the package index lacks, and the next attempt omits them.
 """
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
@@ -44,7 +44,8 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
 
     `path` is the process's `sys.path`, and `python` is its minor version. If `alone` is true, the
     grid has no other machine, so no time is spent on resolving packages. The lock file then
-    consists of a `REFUSED` line, which keeps machines that join later from taking part.
+    consists of a `REFUSED` line. No machine can install such a lock file, so machines that join
+    later do not run this process's tasks.
     """
     notes: list[str] = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
@@ -111,13 +112,13 @@ def _lock(
             break
         own += [wanted.pop(name) for name in unknown]
     notes.append(
-        f"other peers can't take part, this session's packages are not to be had there: {why}"
+        f"other peers can't take part, because they can't install this session's packages: {why}"
     )
     return f"{REFUSED}the session's packages could not be locked\n"
 
 
 def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> None:
-    """Add the modules in one folder of `sys.path`, unless an earlier folder has the same names."""
+    """Add the modules in one folder of `sys.path`, except those that an earlier folder shadows."""
     # The second test skips a checkout of peergrid itself, which every machine has already.
     if not folder.is_dir() or (folder / "grid" / "peer" / "peer.py").exists():
         return
@@ -176,7 +177,8 @@ def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
     if omitted := sizes.keys() - taken:
         path = modules[min(omitted, key=lambda name: (sizes[name], name))]
         notes.append(
-            f"{path} and larger files of this session's modules are not sent to other peers"
+            "this session's modules exceed the size limit, "
+            f"so {path} and all larger files are not sent to other peers"
         )
     files = {f"{FOLDER}/{name}": modules[name] for name in sorted(taken)}
     pack_archive.write(archive, [FOLDER], files)

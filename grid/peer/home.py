@@ -37,15 +37,20 @@ from grid.platform.host import machine_id, network_cards
 from grid.storage.disk import sync_folder, write_file
 
 FORMAT = 3
-"""The version of everything that this release stores in a home (see `grid.peer.migration`)."""
+"""The version number of the data format in which this release stores a home. `grid.peer.migration`
+converts homes that have an older format.
+"""
 UNNUMBERED_FORMAT = 2
-"""The last format whose homes have no file `format`."""
+"""The last format that did not record its number. A home without a file named `format` is reported
+as having this format.
+"""
 KEEP_UNKNOWN_S = 3_650 * 86_400.0
-"""Ended jobs are kept this long if the settings file is damaged. The lost settings may have had a
-long `--keep`, and falling back to the default would delete the jobs that it protected.
+"""Ended jobs are kept this long if the settings file is damaged. The lost settings may have
+included a long `--keep` period, so falling back to the default period could delete jobs that the
+user wanted to keep.
 """
 SETTINGS_BYTES_MAX = 64 << 10
-"""The most that is read of a settings file. Valid files are smaller than 1 KiB."""
+"""The maximum number of bytes read from a settings file. Valid files are smaller than 1 KiB."""
 
 
 class ConfigError(ControlError):
@@ -58,7 +63,7 @@ class ConfigError(ControlError):
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that "4G" means, for example (see `grid.ipc.units`). Raises ConfigError."""
+    """Return the bytes in a size such as "4G" (see `grid.ipc.units`). Raises ConfigError."""
     return int(_parsed(units.parse_size, text))
 
 
@@ -89,8 +94,9 @@ def parse_address(text: str) -> tuple[str, int]:
 
 @dataclass(frozen=True, slots=True)
 class JoinOptions:
-    """The options of `grid join`. An option that was not given is None until `Home.settle` fills
-    it.
+    """The options of `grid join`.
+
+    An option that the user did not give is None until `Home.settle` fills in its value.
     """
 
     home: Path | None = None
@@ -120,8 +126,9 @@ class JoinOptions:
     trust: tuple[str, ...] = ()
     """The machines to trust, written as for `grid trust`. They are saved in the trust list."""
     next_invite: bool = False
-    """True if the peer reports a new invite after one was used. It is set only if a user will see
-    it.
+    """True if the peer should create and report a new invite whenever an invite has been used.
+    `grid join` leaves this off for a service and for JSON output, where no user would see the
+    invite.
     """
     throwaway: bool = False
     """True for a temporary peer, which ends with the command that started it and keeps nothing."""
@@ -163,7 +170,8 @@ class Home:
         self.membership = path / "membership"
         # The roster holds the signed admissions, extensions and revocations of all members.
         self.roster = path / "roster"
-        # This file holds the terms of the invites that this peer has made, but not their secrets.
+        # This file holds the terms (role, uses and expiry) of the invites that this peer has made,
+        # but not the invites' secrets.
         self.invites = path / "invites"
         # This file lists the machines to which this peer has been connected.
         self.machines = path / "machines"
@@ -189,8 +197,8 @@ class Home:
         """Return the home at `path`, which defaults to `home_folder()`.
 
         If `create` is true, a missing home and its subfolders are created. Raises ConfigError if
-        the folder belongs to another machine or user, was written by a newer release, or is to be
-        created but contains unrelated files.
+        the folder belongs to another machine or user, or was written by a newer release. With
+        `create`, ConfigError is also raised for a folder that contains unrelated files.
         """
         home = cls(home_folder(path))
         if os.path.exists(home._machine):
@@ -204,10 +212,10 @@ class Home:
         return home
 
     def read_format(self) -> int:
-        """Return the home's format. Raises ConfigError if it is newer than ours or unreadable."""
+        """Return the home's format. Raises ConfigError if it is unreadable or newer than FORMAT."""
         hint = (
-            "restore that file, or write the format of the release that last ran here into it "
-            f"(this one's is {FORMAT})"
+            "restore that file, or recreate it with the format number of the release that last "
+            f"used this home (the installed release uses format {FORMAT})"
         )
         try:
             with self.format.open("rb") as file:
@@ -220,7 +228,9 @@ class Home:
             ) from None
         if not re.fullmatch(rb"[1-9]\d{0,17}", text.strip()):
             raise ConfigError(
-                "home-damaged", f"{self.format} is damaged: it holds no format number", hint
+                "home-damaged",
+                f"{self.format} is damaged: it does not contain a format number",
+                hint,
             )
         if (number := int(text)) > FORMAT:
             raise ConfigError(
@@ -247,7 +257,7 @@ class Home:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if not self._machine.exists():
                 if any(self.path.iterdir()):
-                    message = f"{self.path} holds something else than a grid home"
+                    message = f"{self.path} is not empty, and is not a grid home"
                     raise ConfigError(
                         "home-taken", message, "name an empty or new folder as GRID_HOME"
                     )
@@ -270,7 +280,7 @@ class Home:
                 "home-unusable", f"{self.path} is not a folder", "set GRID_HOME to a folder"
             )
         if found.st_uid != os.getuid():
-            message = f"the home {self.path} is another user's"
+            message = f"the home {self.path} belongs to another user"
             raise ConfigError("home-foreign", message, "set GRID_HOME to a folder of your own")
 
     @property
@@ -300,7 +310,7 @@ class Home:
             raise ConfigError(
                 "home-foreign",
                 f"the home {self.path} belongs to another machine ({recorded.get('host', '?')})",
-                "set GRID_HOME to a folder of this machine",
+                "set GRID_HOME to a folder on this machine's own disk",
             )
 
     # ---- saved settings and state ----
@@ -335,7 +345,10 @@ class Home:
         return replace(options, home=self.path, **known)
 
     def damaged_json(self) -> list[Path]:
-        """Return those of settings.json and machine.json that exist but can't be read."""
+        """Return the paths of settings.json and machine.json, each only if the file is unreadable.
+
+        A missing file does not count as unreadable.
+        """
         files = (self.settings, _decode_settings), (self._machine, _decode_object)
         return [
             path for path, decode in files if path.exists() and _try_reading(path, decode) is None
@@ -343,7 +356,7 @@ class Home:
 
     @property
     def last_port(self) -> int:
-        """The port that this peer last chose when it was asked for any free port, or 0."""
+        """The port that this peer got the last time that it listened on port 0, or 0 if unknown."""
         try:
             number = int((self.path / "port").read_text("ascii")[:8])
         except (OSError, ValueError):
@@ -397,7 +410,7 @@ class Home:
 
 
 def _host() -> dict[str, Any]:
-    """Return the host name and network cards, which distinguish machines with one machine id."""
+    """Return the host name and network cards, which tell apart machines that share a machine id."""
     return {"host": socket.gethostname(), "cards": network_cards()}
 
 

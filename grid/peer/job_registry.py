@@ -1,7 +1,7 @@
 """The table of all jobs that this peer knows, and the code that writes their folders on disk.
 
-The peer has one `JobRegistry`, in which its other parts look jobs up. A job can be known in four
-ways, and in several of them at once:
+The peer has one `JobRegistry`, which the rest of the peer uses to find jobs. A job is known in one
+or more of these four ways:
 
 - It is *led* here: this peer runs its script and hands out its tasks (`JobRegistry.led`).
 - It is *hosted* here: this peer stores a replica of the job's log, which is the Raft-replicated
@@ -51,13 +51,15 @@ if TYPE_CHECKING:
     from grid.replication.state.records import StageRecord
 
 RECENT_JOBS: Final = 200
-"""This many of the newest ended jobs are loaded onto the board and appear in every list of jobs.
-Older jobs are listed only on request.
+"""The number of most recently submitted ended jobs that are put on the board at startup and appear
+in every list of jobs. Older jobs are listed only on request.
 """
 ERRORS_KEPT_MAX: Final = 100
 """The tracebacks of at most this many failed tasks are kept after a job has ended."""
 ERROR_CHARS_MAX: Final = 4_096
-"""A kept traceback is cut to this many characters. Its end is kept, since that names the error."""
+"""A stored traceback is cut to this many characters. The last characters are kept, because they
+name the error.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -169,9 +171,12 @@ class JobRegistry:
     def _recover_folder(self, folder: Path) -> bool:
         """Handle a job folder that lacks its spec or its outcome at startup.
 
-        A folder with a journal is left to its replica, and a damaged folder is reported. An
-        interrupted `grid.connect()` job is given a failed outcome, and only then is True returned.
-        Any other folder is a leftover and is cleared.
+        - A folder with a journal is left unchanged, because the job's replica will resume the job.
+        - A damaged folder is reported.
+        - An interrupted `grid.connect()` job is given a failed outcome.
+        - Any other folder is a leftover and is cleared.
+
+        Return True if the job was given an outcome.
         """
         try:
             job = folders.read_spec(str(folder))[0] if (folder / "spec").exists() else None
@@ -187,13 +192,13 @@ class JobRegistry:
             return False
         try:
             if job is not None and (folder / ALONE).exists():
-                why = "the peer that led the job stopped before it ended"
+                why = "the peer that led the job stopped before the job ended"
                 self.save_outcome(job, Outcome(FAILED, None, why, code="leader-stopped"))
                 return True
             # The job was never accepted, or only other peers store it.
             _forget_records(folder)
         except OSError as error:
-            log.warning("the folder of job %s can't be written now: %s", folder.name[:8], error)
+            log.warning("the folder of job %s can't be written: %s", folder.name[:8], error)
         return False
 
     def begin(self, job: JobId, run: JobRun, signed: SignedSpec) -> None:
@@ -221,7 +226,8 @@ class JobRegistry:
                     write_file(folder / "spec", codec.encode(signed))
                 if lineage:
                     write_file(folder / LINEAGE, codec.encode(lineage))
-            # The job can continue, because its journal also contains the spec and the lineage.
+            # The error is only logged. The job can continue, because its journal also contains the
+            # spec and the lineage.
             except OSError as error:
                 log.warning("the folder of %s can't be written: %s", spec.name, error)
             hosted = self.hosted[job] = HostedJob(job, spec, folder, self.me)
@@ -250,7 +256,8 @@ class JobRegistry:
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
         self.closed.unpark_all()
         known = self.archived.get(job)
-        # An archived description is replaced only by the leader's own, which is more complete.
+        # If the job is already archived, its description is replaced only if this peer led the job,
+        # because the leader's description is more complete.
         if known is not None and shown.get("leader") != self.me.hex():
             return
         shown = {
@@ -285,7 +292,7 @@ class JobRegistry:
             self.archived.refresh(job)
 
     def _write_end(self, job: JobId) -> bool:
-        """Save an ended job's final announcement. Return True if the saved one was different."""
+        """Save an ended job's final announcement. Return True if it differs from the old file."""
         entry, folder = self.board.get(job), self.folder / job.hex()
         if (
             entry is None
@@ -321,7 +328,7 @@ class JobRegistry:
     # ---- looking jobs up ----
 
     def running(self, job: JobId) -> JobRun | None:
-        """Return the job's run on this peer, or None if there is none.
+        """Return the job's run (this peer's execution of the job as its leader), or None.
 
         A run that lost its leadership before the job ended doesn't count.
         """
@@ -354,7 +361,7 @@ class JobRegistry:
         return found
 
     def credentials(self, job: JobId) -> bytes:
-        """Return the proof that this peer is or was a replica of the job.
+        """Return the proof that this peer stores, or once stored, a replica of the job's log.
 
         The proof is the encoded pair of the job's `SignedSpec` and this peer's `Lineage`.
         """
@@ -462,10 +469,11 @@ def _text_of(failure: TaskFailed) -> str:
 
 
 def _forget_records(folder: Path) -> None:
-    """Delete this peer's copy of the spec and output of a job that has not ended here.
+    """Delete this peer's copy of a job's spec and output, unless the folder shows that it ended.
 
-    An ended job that is missing from the archive is one whose folder could not be read. That folder
-    may be the only copy of the job's results, so it is left alone.
+    This function is called for jobs that are not in the archive. If such a job has ended, the
+    archive must have failed to read its folder. The folder may be the only copy of the job's
+    results, so it is left alone.
     """
     if folders.has_ended(folder):
         return

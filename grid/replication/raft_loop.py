@@ -2,7 +2,7 @@
 
 The state machine in `raft/` does no I/O. It takes events and returns effects, such as disk writes
 and outgoing messages. `RaftLoop` is the task in the peer's daemon that feeds it and carries out the
-effects. Job logs and the catalogue of file names both use it.
+effects. Both the jobs' logs and the table of `grid://` files are replicated with this loop.
 
 The loop works in rounds. A round passes the queued events to the state machine, and then:
 
@@ -47,8 +47,9 @@ ROUND_EVENTS_MAX: Final = 512
 CLOCK_SLACK_S: Final = 1e-6
 """The amount by which a timer may fire early, because deadlines are sums of floats."""
 STEPPED_DOWN: Final = b""
-"""A special message by which a leader reports that it has stepped down. Its followers then accept
-messages from a new leader at once (see `stickiness.py`).
+"""A special message by which a leader reports that it has stepped down. Followers normally ignore a
+new leader until the old leader has been silent for a while (see `stickiness.py`). After this
+message they accept a new leader at once.
 """
 
 Post = Callable[[PeerId, Mail], object]
@@ -66,10 +67,11 @@ class RaftLoop:
         post: Post,
         clock: Callable[[], float],
     ) -> None:
-        """Prepare to drive `raft`, starting with the effects `first` that its creation returned.
+        """Prepare to drive `raft`.
 
-        `journal` is the member's log on disk, `batch` holds the events that it proposes as leader,
-        and `post` sends a message to a peer.
+        `first` holds the effects that were produced when `raft` was created. `journal` is the
+        member's log on disk, `batch` holds the events that the member will propose as leader, and
+        `post` sends a message to a peer.
         """
         self.raft = raft
         self.heard_s = clock()
@@ -90,8 +92,9 @@ class RaftLoop:
         self._inbox_bytes = 0
 
     def hears_leader(self) -> bool:
-        """Return whether this member has heard from a leader recently, or leads with a valid
-        lease.
+        """Return whether this member has recently heard from a leader.
+
+        On the leader itself, return whether a majority has answered it within the election timeout.
         """
         raft = self.raft
         if raft.role is Role.LEADER:
@@ -125,8 +128,9 @@ class RaftLoop:
         self._wake.unpark_all()
 
     async def run(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
-        """Run until cancelled, passing each effect to `take` unless it is a write, message or
-        timer.
+        """Run until cancelled.
+
+        The loop handles writes, messages and timers itself, and passes all other effects to `take`.
         """
         effects = self._first
         while True:
@@ -178,8 +182,9 @@ class RaftLoop:
                 await self._wake.park()
 
     def _round(self) -> list[fx.Effect]:
-        """Pass the queued events and any that are due to the state machine, and return the
-        effects.
+        """Pass the queued events, and any due timer tick or proposals, to the state machine.
+
+        Return the resulting effects.
         """
         now_s = self._clock()
         if now_s < self._wake_s <= now_s + CLOCK_SLACK_S:

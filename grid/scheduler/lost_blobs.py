@@ -1,14 +1,14 @@
 """Recovers from the loss of a blob that a task has stored, while the job's leader is still alive.
 
 A *blob* is a file that is named by the hash of its content. If all peers that had a blob are gone,
-the only way to get it back is to run the task that stored it again. The leader has dropped that
-task's arguments by then, so it restarts the script. The restarted script gets all recorded results,
-except that the tasks whose blobs are lost run again (`grid.scheduler.replay`). A task that misses
-such a blob does not fail, but is retried too.
+the only way to get the blob back is to rerun the task that stored it. The leader has dropped that
+task's arguments by then, so it restarts the script. The restarted script gets its results from the
+job's log, and only the tasks whose blobs are lost run again (`grid.scheduler.replay`). A task that
+needed the lost blob as input does not fail, but is retried too.
 
-A restart normally does not recompute blobs that the script has discarded. Such a blob may be needed
-after all, if a result that was computed from it is lost. The script is then restarted once more,
-and from then on every restart recomputes the discarded blobs too.
+A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
+However, a discarded blob may be needed to recompute a lost result. The script is then restarted
+once more, and from then on every restart recomputes the discarded blobs too.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 
 LOST = "lost"
 DISCARDED_NEEDED = "discarded"
-"""The two reasons for a restart. They are the prefixes of its keys in `JobState.told`."""
+"""`LOST` and `DISCARDED_NEEDED` are the two reasons for a restart. Each restart is recorded in
+`JobState.told`, under a key that starts with its reason.
+"""
 
 
 class LostBlobs:
@@ -48,8 +50,11 @@ class LostBlobs:
         counts: StoredBlobs,
         flushed: Callable[[], Awaitable[None]],
     ) -> None:
-        """`restart` restarts the script for the given reason, and returns only if that has happened
-        too often. `flushed` waits until `job_state` reflects all events so far.
+        """Prepare to recover lost blobs.
+
+        `restart` restarts the script for the given reason. It normally does not return, and returns
+        only if the script has already been restarted too often. `flushed` waits until `job_state`
+        reflects all events so far.
         """
         self._counts = counts
         self._flushed = flushed
@@ -59,9 +64,11 @@ class LostBlobs:
         self._restart = restart
         self._lock = trio.Lock()
         self._gave_up = False
-        """True once the script has been restarted too often. Tasks that miss a blob then fail."""
+        """True once the script has been restarted too often. A task that needs a lost blob then
+        fails.
+        """
         self._wanted: dict[bytes, None] = {}
-        """The blobs that tasks on other peers are missing."""
+        """The blobs that tasks on other peers need but could not find."""
         self._wake = trio.lowlevel.ParkingLot()
 
     def _stored(self, blob: bytes) -> Stored | None:
@@ -94,13 +101,14 @@ class LostBlobs:
                 self._gave_up = True
 
     def runs_again(self, task: Task, blob: bytes) -> bool:
-        """Return True if a task that misses a blob on another peer should be retried.
+        """Return True if a task that could not find a blob on another peer should be retried.
 
         If the blob can be recovered, this also starts the recovery.
         """
         stage = next((stage for stage in self._ledger.stages if stage.index == task[0]), None)
         if stage is None or stage.declared <= task[1]:
-            # The task is from an earlier leader, and this run has not declared it yet.
+            # An earlier leader handed out this task, and the restarted script has not created the
+            # task again yet. It is too early to let the task fail.
             return True
         if (
             self._gave_up
@@ -113,7 +121,7 @@ class LostBlobs:
         return True
 
     async def run(self) -> None:
-        """Recover the blobs that tasks on other peers are missing, until cancelled."""
+        """Recover the blobs that tasks on other peers could not find, until cancelled."""
         while True:
             while not self._wanted:
                 await self._wake.park()

@@ -13,9 +13,9 @@ one leads the job. Start reading at `runner.py`.
 - `segment_store.py`, `segments.py` and `fetches.py` hold and download the tasks' functions and
   arguments.
 - `scheduler_link.py` is the interface through which results reach the job's scheduler.
-- `result_hashes.py` hashes single results for jobs that run with `--verify`.
+- `result_hashes.py` hashes each task's result for jobs that run with `--verify`.
 - `stealing/` gets tasks from other peers and sends the results back.
 - `processes/` installs packages, and starts and monitors processes.
 - `sandbox/` isolates those processes from the rest of the machine.
-- `child/` is the code that runs inside them.
+- `child/` is the code that runs inside those processes.
 """

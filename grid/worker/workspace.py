@@ -4,8 +4,8 @@ Every peer (the daemon on a machine) that leads a job or runs its tasks calls `o
 resulting workspace consists of a folder with the job's code and input files, a Python environment
 with its packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks.
 
-- Each workspace gets a new folder, separate from the job's log and records. Those have a different
-  lifetime, and a previous workspace of the same job may still be closing.
+- Each workspace gets a new folder, because a previous workspace of the same job may still be
+  closing. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
@@ -61,8 +61,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STAT_S_MAX = 10.0
-"""The time limit for looking up the folders that are shared with the sandbox. They may be on a file
-server that is down. The sandbox then fails to start, and the job reports that error.
+"""The time limit for looking up the folders that are shared with the sandbox. The limit is needed
+because the folders may be on a file server that is down. In that case the sandbox later fails to
+start, and the job reports that error.
 """
 
 
@@ -83,10 +84,12 @@ class Services:
     worker_bytes_max: int = 0
     """The memory limit of a worker whose tasks declare none. Zero means no limit."""
     count_slots: Callable[[], Awaitable[int]] | None = None
-    """A function that returns the number of slots in the whole grid."""
+    """A function that returns the number of slots (tasks that can run at once) in the whole
+    grid.
+    """
     files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
-    """A function that answers a job's grid:// request, given the job's folder for large
-    messages.
+    """A function that answers a job's grid:// request. Its `Exchange` argument is the folder
+    through which the peer and the job's processes pass large messages.
     """
     refusal: Callable[[JobSpec], Refusal | None] = lambda spec: None
     """A function that returns the reason why this peer refuses a job, or None if it accepts it."""
@@ -98,7 +101,10 @@ class Services:
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
-    """A callback for a blob whose change time moved only because it was linked (see `Loans`)."""
+    """A callback that is called when a hard link to a blob (a stored file) is added or removed.
+    That changes the file's ctime, which grid:// would otherwise take as a sign of damage (see
+    `Loans`).
+    """
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
 
@@ -209,8 +215,9 @@ async def open_workspace(
         loans = data.loans = (
             None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
         )
-        # The sandbox never shows a personal folder, such as the home folder itself. If the caller
-        # imports from one, use the job's archive instead, as other machines do.
+        # The sandbox never shows a personal folder, such as the user's home folder itself. If the
+        # caller imports modules from such a folder, the workers use the copies in the job's code
+        # archive instead, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
@@ -299,13 +306,16 @@ async def open_workspace(
 
 
 async def _give_up(error: Exception) -> None:
-    """Raise `error` to close the workspace, after giving the leader time to hear why tasks died."""
+    """Raise `error` to close the workspace.
+
+    The short delay lets the job's leader first receive the reports of why its tasks were killed.
+    """
     await trio.sleep(HEARTBEAT_S)
     raise error
 
 
 async def fetch_segment(data: JobData, held: HeldSegment) -> None:
-    """Download a segment of pickled arguments, and the input files that its tasks read.
+    """Download a segment (the pickled arguments of some tasks) and those tasks' input files.
 
     Errors are only logged. If the segment itself can't be downloaded, `held.body` stays None.
     """
@@ -316,7 +326,8 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         if data.inputs is not None:
             for ref in held.segment.refs:
                 await data.inputs.prefetch(ref)
-    # Without their arguments the tasks are dropped here, and the leader assigns them again.
+    # Logging the error is enough. This peer drops tasks whose arguments are missing, and the leader
+    # then assigns them again.
     except Exception as error:
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
@@ -326,7 +337,8 @@ async def _choose_sandbox(
 ) -> tuple[SandboxSpec | None, ForkServer | None]:
     """Return the job's sandbox settings, and a prestarted fork server if a suitable one exists.
 
-    Prestarted servers use the peer's own Python, so they suit only jobs without extra packages.
+    A fork server is the process from which a job's workers are forked. Prestarted servers use the
+    peer's own Python, so they suit only jobs without extra packages.
     """
     from grid.worker.processes.environment import python_minor
 

@@ -138,7 +138,7 @@ def test_home_of_cloned_machine_refused(tmp_path: Path, monkeypatch: pytest.Monk
 def test_home_in_folder_with_other_things_refused(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").touch()
     mode = tmp_path.stat().st_mode
-    with pytest.raises(ConfigError, match="something else"):
+    with pytest.raises(ConfigError, match="is not a grid home"):
         Home.open(tmp_path, create=True)
     assert tmp_path.stat().st_mode == mode
     with pytest.raises(ConfigError, match="is not a folder"):

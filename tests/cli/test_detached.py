@@ -46,7 +46,7 @@ def detached(job: Job, home: Any, events: Iterator[Event]) -> int:
 def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(
     capfd: pytest.CaptureFixture[str], job: Job, home: Any
 ) -> None:
-    warning = "leave this machine on: no other one keeps a copy of the job"
+    warning = "leave this machine on: no other machine has a copy of the job"
     events: list[Event] = [
         ("submitted", {"job": JOB}, b""),
         ("note", {"text": warning}, b""),

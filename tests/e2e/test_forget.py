@@ -71,7 +71,7 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     until(lambda: laptop("show", job).status == 0)
     assert "is removed from" in laptop("forget", job, running).err
     assert not folders[2].exists()
-    assert "removed already" in laptop("forget", job).err
+    assert "already been removed" in laptop("forget", job).err
     is_called_removed(grid.join(laptop), job)
 
 

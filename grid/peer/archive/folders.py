@@ -1,12 +1,12 @@
-"""Names and reads the files in a job's folder, which is `jobs/<job id>/` in the peer's home.
+"""Names and reads the files in a job's folder, which is `jobs/<job id>/` in the peer's data folder.
 
 Every job folder has `spec`, the job's signed description. The folder of an ended job also has
 `outcome`, which says how the job ended, and `shown.json`, which is the object that `grid show
 --json` prints for it. The script's output is in `stdout` and `stderr`. The constants below name the
 other files.
 
-The job registry writes most of these files. The archive reads them with the functions here, and
-represents a loaded job as an `ArchivedJob`.
+`job_registry.py` writes most of these files. The archive, which is the peer's collection of ended
+jobs, reads them with the functions here, and represents a loaded job as an `ArchivedJob`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ ALONE: Final = "alone"
 END: Final = "end"
 """The file with the signed announcement that the job has ended."""
 LINEAGE: Final = "lineage"
-"""The file with the signatures that made this peer a replica, if the spec doesn't name it."""
+"""The file with the signatures that prove that this peer may store a replica of the job's log. The
+file exists only if the spec itself doesn't list this peer as a replica.
+"""
 HISTORY: Final = "branch"
 """The file that names the branch to which the folder's output belongs.
 
@@ -79,8 +81,8 @@ class ArchivedJob:
         return describe(self.job, self.spec, self.outcome.state, self.outcome, self.shown)
 
 
-# The functions below take paths as text. A peer may call them for 10,000 folders as it starts, and
-# making a `Path` costs more than the system call.
+# The functions below take paths as strings. A peer may call them for 10,000 folders as it starts,
+# and creating a `Path` takes longer than the system call that uses it.
 
 
 def read_spec(folder: str) -> tuple[JobId, JobSpec]:
@@ -88,7 +90,7 @@ def read_spec(folder: str) -> tuple[JobId, JobSpec]:
     signed = codec.decode(read(f"{folder}/spec"), SignedSpec)
     job = job_id(signed.payload)
     if job.hex() != os.path.basename(folder):
-        raise codec.CodecError(f"it has the spec of job {job.hex()[:8]}")
+        raise codec.CodecError(f"the folder holds the spec of a different job, {job.hex()[:8]}")
     return job, codec.decode(signed.payload, JobSpec)
 
 
@@ -109,9 +111,9 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, dict[str, Any]]:
 def kept_since(folder: str, now_s: float) -> float:
     """Return the Unix time at which the job was archived, recording `now_s` if none is stored.
 
-    Earlier releases kept jobs without a time limit, and those jobs must not vanish at the first
-    start after an upgrade. The job's own end time is therefore not used. The file is not synced,
-    because losing it only keeps the job for longer.
+    The retention period starts at this time, and not when the job ended. Earlier releases kept jobs
+    without a time limit, so their old jobs would otherwise be deleted right after an upgrade. The
+    file is not synced, because losing it only keeps the job for longer.
     """
     with contextlib.suppress(OSError, codec.CodecError):
         return codec.decode(read(f"{folder}/{KEPT}"), codec.Time)

@@ -8,7 +8,7 @@ when they are needed.
 If a job has several lines, the last one is used. A line with a wrong checksum is skipped, so damage
 loses only the lines that it touches. The file is rewritten once most of its lines are outdated.
 
-No method raises an error because of the disk. A line that can't be written is kept in memory
+No method raises an exception if the disk fails. A line that can't be written is kept in memory
 instead.
 """
 
@@ -164,6 +164,9 @@ def _fields(line: bytes) -> tuple[bytes, bytes]:
     """Return the entry and the details in a line. Raises ValueError if it is damaged."""
     checksum, text = line.split(b"\t", 1)
     if int(checksum, 16) != zlib.crc32(text):
-        raise ValueError(f"the line's checksum is {zlib.crc32(text):08x}, but it says {checksum!r}")
+        raise ValueError(
+            f"the line's checksum is {zlib.crc32(text):08x}, "
+            f"but the stored checksum is {checksum!r}"
+        )
     entry, details = text.split(b"\t", 1)
     return entry, details

@@ -2,7 +2,7 @@
 
 Every submitted job has a Raft log that records its calls, results, output and outcome.
 `grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when
-something happens to one. This module reacts in three ways:
+a local replica changes. This module reacts in three ways:
 
 1. When an event is committed, it writes the event's output to the job's files, or records the job's
    outcome. It also pins the blobs (files in the content-addressed store) that the event refers to,
@@ -19,7 +19,7 @@ These rules hold:
 
 - A job's output and outcome come from its committed log, on the leader as on every other replica.
   The leader only proposes them.
-- A job has at most one run on this peer. The next run starts when the last has cleaned up.
+- A job has at most one run on this peer. A new run waits until the previous run has cleaned up.
 - A run that has lost its leadership takes no further action and sends no further messages.
 """
 
@@ -85,7 +85,7 @@ if TYPE_CHECKING:
 
 FILL_AGAIN_S: Final = 1.0
 FILLS_MAX: Final = 10_000
-"""The most requests that are made for a job's missing output. A gigabyte takes about 4,000."""
+"""The maximum number of requests for a job's missing output. A gigabyte takes about 4,000."""
 log = logging.getLogger(__name__)
 
 
@@ -101,8 +101,8 @@ class HostedJobs:
     copy_holder: CopyHolder
     nursery: Nursery
     replicas: ReplicaManager = field(init=False)
-    """The manager that calls this object's hooks. Each needs the other, so `Peer` sets this
-    later.
+    """The manager that calls this object's hooks. The manager and this object refer to each other,
+    so `Peer` sets this field after it has created both.
     """
     run_changed: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
@@ -123,10 +123,10 @@ class HostedJobs:
     ) -> JobId:
         """Create the log of a job that was submitted here, and return the job's id.
 
-        When this returns, a majority of the replicas has the log on disk, and the job has had its
-        first leader. `blobs` are all the files that the job needs. They are pinned in the store
-        under the name `pins`, and the job takes those pins over. `key` decrypts the job's
-        environment variables.
+        When this returns, a majority of the replicas has the log on disk, and a first leader has
+        been chosen. `blobs` are all the files that the job needs. The caller has pinned them under
+        the name `pins`, and this method pins them under the job's name instead. `key` decrypts the
+        job's environment variables.
 
         If this raises PeerError or OSError, or is cancelled, nothing of the job is kept.
         """
@@ -163,12 +163,12 @@ class HostedJobs:
             return ""
         if run is None or run.replica is None:
             return (
-                "another machine runs the job already: leave this one on for some seconds, until "
-                "its files are copied"
+                "another machine already runs the job: leave this machine on for a few seconds, "
+                "until the job's files have been copied"
             )
         replica = run.replica
         if len(replica.voters) == 1:
-            return "leave this machine on: no other one keeps a copy of the job"
+            return "leave this machine on: no other machine has a copy of the job"
         copied = run.copies is None or await until_copied(
             replica, run.copies, held.output, report_missing
         )
@@ -176,10 +176,14 @@ class HostedJobs:
             return ""
         if not copied:
             return (
-                "leave this machine on: the job's files have not been copied to enough others yet"
+                "leave this machine on: "
+                "the job's files have not been copied to enough other machines yet"
             )
         if len(replica.voters) == 2 and replica.spec.options.strict:
-            return "with --strict and one copy the job waits while either machine is off"
+            return (
+                "only two machines have the job, so with --strict it pauses "
+                "while either of them is off"
+            )
         return ""
 
     def copies(self, job: JobId) -> list[PeerId]:
@@ -226,7 +230,9 @@ class HostedJobs:
                 try:
                     held.output.write_at(fd, at, data)
                 except OSError as error:
-                    log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
+                    log.warning(
+                        "the output of %s can't be written to disk: %s", replica.spec.name, error
+                    )
                     held.output.log(fd).expect(at + len(data))
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
@@ -250,9 +256,12 @@ class HostedJobs:
         if held is not None:
             try:
                 held.output.sync()
-            # If a power cut then loses some output, it is fetched from other replicas.
+            # The error is only logged. If a power cut later loses the unsynced output, this peer
+            # fetches it from other replicas.
             except OSError as error:
-                log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
+                log.warning(
+                    "the output of %s can't be written to disk: %s", replica.spec.name, error
+                )
 
     def restored(self, replica: Replica) -> None:
         """Bring the job's files up to date after its replica has loaded a snapshot.
@@ -282,7 +291,7 @@ class HostedJobs:
             )
 
     def _restore_output(self, replica: Replica, output: JobOutput) -> None:
-        """Write the output that the replica's state contains, and mark the rest as expected."""
+        """Write the output that the replica's state contains, and mark the rest as missing."""
         try:
             for fd, length in replica.job_state.output_length.items():
                 kept = bytes(replica.job_state.output[fd])
@@ -290,7 +299,7 @@ class HostedJobs:
                     output.write_at(fd, 0, kept)
                 output.log(fd).expect(length)
         except OSError as error:
-            log.warning("the output of %s can't be kept here: %s", replica.spec.name, error)
+            log.warning("the output of %s can't be written to disk: %s", replica.spec.name, error)
 
     def _begin_filling(self, job: JobId, output: JobOutput, history: bytes) -> None:
         """Start fetching the missing output of the branch `history`, unless that is in progress."""
@@ -312,7 +321,7 @@ class HostedJobs:
                 if not (output.stdout.missing() or output.stderr.missing()):
                     return
         except OSError as error:
-            log.warning("the output of job %s can't be kept here: %s", job.hex()[:8], error)
+            log.warning("the output of job %s can't be written to disk: %s", job.hex()[:8], error)
         finally:
             if output.filling == history:
                 output.filling = None
@@ -320,7 +329,7 @@ class HostedJobs:
     async def _fill_from(
         self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int
     ) -> bool:
-        """Fetch the output at offset `at` from any replica that has it. Return whether one had."""
+        """Fetch the output at offset `at` from any replica that has it. Return True on success."""
         params = {
             "stdout": -1,
             "stderr": -1,
@@ -349,18 +358,19 @@ class HostedJobs:
             return
         if held.history != history:
             held.enter(history, (0, 0))
-        # Output can be missing because the disk was full for a while.
+        # Output can be missing because the disk was full for a while, so try again to write it.
         elif output.stdout.missing() or output.stderr.missing():
             self._restore_output(replica, output)
         for fd, length in ((1, outcome.stdout_bytes), (2, outcome.stderr_bytes)):
-            # This peer may have been unreachable while the last output was written.
+            # This peer may have missed the last output while it was unreachable. Record the final
+            # length, so that the missing part is fetched.
             output.log(fd).expect(length)
         self._begin_filling(held.job, held.output, held.history)
         try:
             output.sync()
             self.jobs.save_outcome(replica.job, outcome)
         except OSError as error:
-            log.warning("the outcome of %s can't be kept here: %s", replica.spec.name, error)
+            log.warning("the outcome of %s can't be written to disk: %s", replica.spec.name, error)
         for file in outcome.files:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
         output.finish(outcome)
@@ -384,8 +394,9 @@ class HostedJobs:
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
-        """Announce the job again after its replicas, or their endorsements of the leader,
-        changed.
+        """Announce the job again after a change in its replicas or in their support for the leader.
+
+        Announcements include the replicas' signed endorsements of the leader.
         """
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
@@ -429,38 +440,41 @@ class HostedJobs:
             replica.leader if replica is not None else None,
             entry.leader if entry is not None else None,
         ):
-            raise RefusedError("only a job's leader may say what is to be kept")
+            raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
             self.copy_holder.discard(JobId(message.job), message.blobs)
         else:
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
-        """Release the blobs that a job has stopped needing, except those that the log here refers
-        to.
+        """Release the blobs that a job no longer needs.
 
-        Raises RefusedError unless the sender is the job's leader.
+        Blobs that this peer's replica of the log still refers to are kept. Raises RefusedError
+        unless the sender is the job's leader.
         """
         job = JobId(message.job)
         replica, helped = self.replicas.get(job), self.helper.jobs.get(job)
         known = replica or self.jobs.board.get(job)
         if known is None or known.leader != peer:
-            raise RefusedError("only a job's leader may say what is to be deleted")
+            raise RefusedError("only a job's leader may ask a peer to release its blobs")
         named = [stored.blob for stored in replica.job_state.blobs()] if replica is not None else []
         self.copy_holder.trim(job, Needed(named, message.needed))
         if helped is not None and helped.remote is not None and helped.ready.is_set():
             helped.remote.handle(peer, message)
 
     def release_unknown(self) -> None:
-        """Release the blobs of jobs that have no replica here and are not on the board of known
-        jobs.
+        """Release the blobs of every job that has neither a local replica nor a known
+        announcement.
         """
         for job in self.copy_holder.jobs():
             if self.jobs.board.get(job) is None and self.replicas.get(job) is None:
                 self.copy_holder.release(job, final=False)
 
     def heard(self, job: JobId, entry: Entry) -> None:
-        """Pass a verified announcement of a job on to the parts of this peer that depend on it."""
+        """Pass a job's verified announcement to the parts of this peer that depend on it.
+
+        An announcement is a message, passed from peer to peer, with the job's leader and state.
+        """
         announcement = entry.announcement
         self.helper.heard(job, entry)
         if announcement.state in FINAL:
@@ -475,10 +489,10 @@ class HostedJobs:
         )
 
     async def _compare_outcome(self, job: JobId) -> None:
-        """Replace the archived outcome if the announced one belongs to another branch.
+        """Replace the archived outcome if the announced outcome belongs to another branch.
 
-        This happens when both sides of a network split have finished the job. The announcement that
-        this peer has kept names the branch that wins.
+        This happens when both sides of a network split have finished the job. `jobs.board` keeps
+        the highest-ranking announcement of each job, and that announcement's branch wins.
         """
         try:
             while (mine := self.jobs.describe(job).get("branch", "")) and (
@@ -491,9 +505,7 @@ class HostedJobs:
             self._replacing.discard(job)
 
     async def _replace_outcome(self, job: JobId, history: bytes) -> bool:
-        """Fetch the outcome of the branch `history` and archive it. Return whether a peer had
-        it.
-        """
+        """Fetch the outcome of the branch `history` and archive it. Return True on success."""
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
@@ -508,8 +520,9 @@ class HostedJobs:
         return False
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return the rank, the leader and the age in seconds of a job's best announcement, if
-        any.
+        """Describe the highest-ranking announcement of a job, or return None if there is none.
+
+        The result is the announcement's rank, the leader that it names, and its age in seconds.
         """
         entry = self.jobs.board.get(job)
         if entry is None:
@@ -529,7 +542,7 @@ class HostedJobs:
         return archived or (held is not None and held.output.outcome is not None)
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """Fetch and record the job's outcome from one of `peers`. Return whether one had it."""
+        """Fetch the job's outcome from one of `peers` and record it. Return True on success."""
         held = self.jobs.hosted.get(replica.job)
         for peer in peers if held is not None else ():
             try:
@@ -562,14 +575,15 @@ class HostedJobs:
                     # peer takes over.
                     if faults:
                         replica.stop(FAILED)
-                # The job has ended, but the previous leader may have died before announcing that.
+                # The job has ended. The previous leader may have died before announcing the end, so
+                # announce it again.
                 else:
                     self.led.announce_state(replica.info.signed, term, held.output.state, replica)
 
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         job = replica.job
-        # This peer may have been running tasks for the previous leader. The new run gets their
-        # results.
+        # This peer may have been running tasks for the previous leader. Pass their results to the
+        # new run, so that the work is not lost.
         offers = await self.helper.hand_over(job)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
         run.early.extend((self.jobs.me, message) for message in offers)

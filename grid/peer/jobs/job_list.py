@@ -1,7 +1,7 @@
 """Builds the list for `grid jobs`, and finds the job that a name or a short id stands for.
 
 No single peer knows every job. This module asks other peers for their lists and merges them with
-this peer's own. If several peers report the same job, the best informed row is used (see `_rank`).
+this peer's own. If several peers report the same job, the most reliable row is used (see `_rank`).
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
-"""The number of machines that a row names: the leader, and those that did the most work."""
+"""The maximum number of machines in a row, which names the leader and the busiest other peers."""
 ROWS_BYTES_MAX: Final = 3 << 20
-"""The size limit that lets the list fit into one reply. It allows about 6,000 jobs, and
-`JobList.rest` yields the others.
+"""The maximum size of the list, chosen so that the list fits into one reply. This is enough for
+about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.
 """
 
 
@@ -65,8 +65,8 @@ class JobList:
                 table[job.hex()] = row
         gone = {peer.hex() for peer in self.presence.gone()}
         rows, room = [], ROWS_BYTES_MAX
-        # Rows are taken in the order of their positions in the peers' lists. If the reply
-        # overflows, one peer's long list therefore can't crowd out the jobs of the others.
+        # Take the first row of each peer's list, then the second row, and so on. If the reply
+        # fills up, one peer's long list then can't crowd out the jobs of the other peers.
         for row in sorted(table.values(), key=lambda row: row.pop("position", 0)):
             row.pop("sender", None)
             self._name_machines(row, gone)
@@ -98,11 +98,11 @@ class JobList:
         return row
 
     async def resolve(self, text: str) -> str:
-        """Return the full id of the newest job named `text`, or else of the job whose id starts
-        with it.
+        """Return the full id of the job that `text` refers to.
 
-        Other peers are asked only if this peer knows no match. Raises ControlError if no job
-        matches, or if several ids start with `text`.
+        This is the newest job named `text`, or else the job whose id starts with `text`. Other
+        peers are asked only if this peer knows no match. Raises ControlError if no job matches, or
+        if several ids start with `text`.
         """
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
             return text
@@ -118,7 +118,9 @@ class JobList:
             if len(found) > 1:
                 some = " or ".join(job[:12] for job in found[:4])
                 raise ControlError(
-                    "ambiguous-job", f"{text!r} may be {some}", "type more of the id"
+                    "ambiguous-job",
+                    f"{text!r} is ambiguous: it may be {some}",
+                    "type more of the id",
                 )
             if found:
                 return str(found[0])
@@ -169,8 +171,8 @@ def _rank(row: dict[str, Any], sender: str) -> tuple[bool, bool, bool, int, bool
 
     `sender` is the peer that reported the row. From best to worst, the criteria are:
 
-    1. The sender keeps the ended job. Only such a peer knows the time of the end.
-    2. The sender has removed the job.
+    1. The sender has archived the job. Only such a peer knows when the job ended.
+    2. The sender has deleted the job from its archive.
     3. The sender has heard that the job has ended.
     4. The row has a later epoch (term of leadership).
     5. The sender is the job's leader.

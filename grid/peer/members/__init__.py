@@ -2,16 +2,17 @@
 
 A member holds a chain of certificates that leads back to the grid's root key. The *roster* is the
 set of signed statements that admit, extend and revoke members, and every peer has a full copy.
-`dht/core/roster.py` has the roster's rules, and docs/start/members.md has the user's view.
+`dht/core/roster.py` has the roster's rules, and docs/start/members.md explains them for users.
 
 - `membership.py` joins or founds a grid before the peer starts, and stores the result.
 - `members.py` builds the parts that run inside the peer, and acts on revocations. Read it first.
 - `sync.py` keeps the roster the same on all peers.
-- `admission.py` makes invites and admits their holders.
+- `admission.py` makes invites, and admits the machines that present them.
 - `renewal.py` keeps this machine's certificate valid.
 - `recovery.py` exports and imports recovery keys.
 - `commands.py` handles the user's commands to invite, revoke and export keys.
 - `directory.py` remembers the machines' names, even while they are offline.
-- `profile.py` describes this peer to others, and `releases.py` finds those that need an update.
+- `profile.py` describes this peer to other peers.
+- `releases.py` finds the peers that need a newer release.
 - `presence.py` reports to the user when machines and jobs come and go.
 """

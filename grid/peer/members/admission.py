@@ -3,7 +3,7 @@
 An *invite* is a secret that a user copies to a new machine. No peer stores it. The inviter instead
 signs a *grant*, which holds the invite's public key and its terms: the role, the number of uses and
 the expiry time. The grant is saved on the inviter's disk and published in the DHT, so that any
-member with the role to invite can admit the invite's holder.
+member that is allowed to invite can admit the invite's holder.
 
 Admitting a machine means signing a certificate for it and recording that in the roster, the grid's
 shared list of membership statements. The roster thus shows how often each invite was used. An
@@ -50,12 +50,12 @@ if TYPE_CHECKING:
     from grid.transport.hello import Hello
 
 INVITE_ADDRESSES: Final = 3
-"""The number of addresses in an invite. Besides this peer's, it has two others, because any peer
-may be offline when the invite is used.
+"""The number of addresses in an invite. An invite lists this peer and two other peers, because any
+one of them may be offline when the invite is used.
 """
 INVITES_MAX: Final = 256
-"""The number of open invites that a peer may have. It is half of the records that a peer may
-publish in the DHT.
+"""The maximum number of open (still usable) invites per peer. Each takes one record in the DHT, and
+this limit is half the number of records that a peer may publish there.
 """
 LOOKUP_S: Final = 3.0
 LOOKUPS: Final = (20.0, 10)
@@ -63,8 +63,9 @@ LOOKUPS: Final = (20.0, 10)
 costs other members about thirty datagrams.
 """
 LOOKUPS_MAX: Final = 64
-"""The number of lookups of unknown invites that may be queued or running. It is half of the
-transport's `JOINS_MAX`, so fake invites can't occupy every slot for joining machines.
+"""The maximum number of queued or running lookups of unknown invites. The transport handles at most
+`JOINS_MAX` joining machines at once. This limit is half of that number, so that fake invites can't
+lock out all real ones.
 """
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)
@@ -102,24 +103,24 @@ class Admission:
         """
         member = self.membership
         if role not in ROLES:
-            raise ControlError("usage", f"{role!r} is no role", f"one of: {', '.join(ROLES)}")
+            raise ControlError("usage", f"{role!r} is not a role", f"one of: {', '.join(ROLES)}")
         if not member.roles & Role.INVITE:
             raise ControlError(
                 "refused",
                 "this machine may not invite",
-                "type it on one that joined as a member or an admin",
+                "run this command on a machine that joined as a member or an admin",
             )
         if ROLES[role] & ~member.roles:
             raise ControlError(
                 "refused",
-                f"this machine is no {role}, so it can't invite one",
-                "type it on an admin's machine",
+                f"this machine lacks the role {role}, so it can't grant that role in an invite",
+                "run this command on an admin's machine",
             )
         if len(still_open := self._open()) >= INVITES_MAX:
             raise ControlError(
                 "refused",
                 f"this machine has {INVITES_MAX} open invites",
-                "end some: grid invite --list",
+                "revoke some of them. To see them: grid invite --list",
             )
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
         owner = bytes(member.owner) if same_owner else b""
@@ -140,7 +141,8 @@ class Admission:
                 lifetime_s,
                 random.SystemRandom(),
             )
-            # Recently closed grants are kept, so that their holders get a precise error.
+            # The grants of recently expired, used or withdrawn invites are kept, so that a machine
+            # that presents such an invite gets a precise error.
             closed = [each for each in self._grants if each not in still_open]
             self._grants = [*closed[-INVITES_MAX:], *still_open, grant]
             write_file(self.path, encode(self._grants))
@@ -158,10 +160,12 @@ class Admission:
         with trio.move_on_after(LOOKUP_S):
             try:
                 await invites.publish_grant(self.node, grant)
-            # This peer has published too many records. The invite still works, but only with this
-            # peer.
+            # This peer has published too many records. The invite still works, but only this peer
+            # can admit its holder.
             except RecordError as error:
-                log.debug("the invite is known to this peer alone: %s", error)
+                log.debug(
+                    "the invite can't be published, so it is known to this peer alone: %s", error
+                )
 
     def _open(self) -> list[Grant]:
         return [grant for grant in self._grants if self.is_open(grant)]
@@ -208,14 +212,14 @@ class Admission:
                 raise ControlError(
                     "refused",
                     "another machine made that invite",
-                    "type this there, or on an admin's machine",
+                    "run this command on that machine, or on an admin's machine",
                 )
             found = [grant] if (grant := await self._look_up(key, terms)) else []
         if len(found) != 1:
             what = "several invites" if found else "no invite"
             raise ControlError(
                 "unknown-invite",
-                f"this machine knows {what} {prefix[:8]!r}",
+                f"this machine knows {what} whose id starts with {prefix[:8]!r}",
                 "see: grid invite --list",
             )
         return found[0]
@@ -242,7 +246,9 @@ class Admission:
         if not self.membership.roles & Role.INVITE:
             raise RemoteError("unknown", "the peer at that address may not admit others")
         if hello.claim is None or hello.claim.key != hello.public:
-            raise RemoteError("refused", "the joiner has not signed for this invite")
+            raise RemoteError(
+                "refused", "the joining machine has not signed its request to use this invite"
+            )
         grant = next(
             (
                 replace(each, chain=self.membership.chain)
@@ -253,19 +259,17 @@ class Admission:
         )
         grant = grant or invites.held_grant(self.node, hello.invite, hello.claim.terms)
         if grant is None and self._lookups >= LOOKUPS_MAX:
-            raise RemoteError(
-                "full", "the peer looks up too many other invites just now: try again"
-            )
+            raise RemoteError("full", "the peer is busy looking up other invites: try again")
         grant = grant or await self._look_up(hello.invite, hello.claim.terms)
         if grant is None:
-            raise RemoteError("unknown", f"no peer here knows this invite: {ASK_AGAIN}")
+            raise RemoteError("unknown", f"no reachable peer knows this invite: {ASK_AGAIN}")
         if self.is_open(grant):
             await self.sync.catch_up()
         try:
             return self._admit(grant, hello.claim)
         except (MembershipError, OSError) as error:
             raise RemoteError(
-                "refused", f"the peer at that address can't admit with this invite: {error}"
+                "refused", f"the peer at that address can't accept this invite: {error}"
             ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
@@ -284,8 +288,10 @@ class Admission:
         return None
 
     def _admit(self, grant: Grant, claim: Claim) -> Chain:
-        """Check the grant, and record the admission. This must not await, or uses could be
-        miscounted.
+        """Check the grant, and record the admission.
+
+        This method must not await, because two concurrent admissions could then both take the
+        invite's last use.
         """
         member, roster, now_s = self.membership, self.sync.roster, self.sync.wall_s()
         if grant.expires_s <= now_s:
@@ -301,7 +307,8 @@ class Admission:
         uses = roster.uses(grant.key, grant.terms)
         for earlier in uses:
             if earlier.claim.key == claim.key and member.amendments.holds(earlier.chain, now_s):
-                # This machine was admitted before, but evidently never received the answer.
+                # The joining machine was admitted before, but evidently never received the answer.
+                # Send it the same certificates again, without counting another use.
                 return earlier.chain
         if len(uses) >= grant.uses:
             raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")

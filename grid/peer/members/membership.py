@@ -41,7 +41,7 @@ async def enrol(
 
     A saved membership is used if there is one. Otherwise the machine joins with the invite, or
     founds a new grid if there is no invite. Raises ControlError if the invite can't be used, and
-    ConfigError if the home can't.
+    ConfigError if the home is unusable.
     """
     saved = load(home, identity)
     invite = _invite(invite_text) if invite_text else None
@@ -50,9 +50,10 @@ async def enrol(
         if invite is not None and invite.grid != membership.grid:
             raise ControlError(
                 "other-grid",
-                f"this home belongs to grid {membership.grid.hex()[:8]}, the invite to grid "
+                f"this home belongs to grid {membership.grid.hex()[:8]}, but the invite is for "
+                "grid "
                 f"{invite.grid.hex()[:8]}",
-                "join it from another home: grid join --home DIR; or leave the old grid: grid "
+                "join from another home: grid join --home DIR; or leave the old grid: grid "
                 "leave --forget",
             )
         return membership, [
@@ -83,8 +84,9 @@ async def enrol(
 
 
 def identity_of(home: Home) -> Identity:
-    """Return this machine's key pair, creating it at the first use. Raises ConfigError if
-    damaged.
+    """Return this machine's key pair, creating it at the first use.
+
+    Raises ConfigError if the key file is damaged.
     """
     try:
         return Identity.from_seed(home.identity.read_bytes())
@@ -100,10 +102,10 @@ def identity_of(home: Home) -> Identity:
 def take_new_identity(home: Home, *, invited: bool) -> None:
     """Give the home a new key, which makes it a different member. No peer may be running in it.
 
-    This is the fix for a copied disk, where the original machine keeps the old identity. If
-    `invited` is true, the old membership is deleted, since the machine is about to join with an
-    invite. Otherwise the old key admits the new one, and ControlError is raised if it may not do
-    so.
+    A machine whose disk was copied from another machine needs this, because the original keeps the
+    old identity. If `invited` is true, the old membership is deleted, since the machine is about to
+    join with an invite. Otherwise the old key signs a certificate for the new key, and ControlError
+    is raised if the old key is not allowed to admit members.
 
     The replicas of jobs' logs in this home belong to the old identity, so they are moved to the
     folder `aside/`.
@@ -121,7 +123,7 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
                 "<<<INVITE"
             )
             raise ControlError(
-                "refused", f"this machine needs an invite for that: {error}", hint
+                "refused", f"this machine needs an invite to get a new identity: {error}", hint
             ) from None
         save(home, Membership(membership.grid, fresh, chain), known)
     else:
@@ -144,9 +146,7 @@ def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
 
 
 def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
-    """Return the same as `load`, without checking that the membership is valid or writing
-    anything.
-    """
+    """Return the same result as `load`, but don't check the membership or write any file."""
     try:
         grid_id, chain, known = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
@@ -167,8 +167,8 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
 def load_roster(home: Home, membership: Membership) -> Roster:
     """Return the saved roster. Raises ConfigError if it is damaged.
 
-    The roster shares its revocations and extensions with `membership`, whose checks then take them
-    into account.
+    Loading also adds the roster's revocations and certificate extensions to
+    `membership.amendments`, so that `membership.check` takes them into account.
     """
     roster = Roster(membership.grid, membership.identity.public, membership.amendments)
     try:
@@ -184,8 +184,9 @@ def load_roster(home: Home, membership: Membership) -> Roster:
 
 
 def check_still_member(home: Home, membership: Membership) -> None:
-    """Raise ConfigError if this machine has lost its membership, and save the reason for
-    commands.
+    """Raise ConfigError if this machine has lost its membership.
+
+    The reason is also saved in the home, so that later `grid` commands can show it.
     """
     known = membership.amendments
     try:
@@ -196,8 +197,8 @@ def check_still_member(home: Home, membership: Membership) -> None:
             why = "an admin has revoked it"
         elif any(certificate.signature in known.void for certificate in membership.chain):
             why = (
-                "the invite that let it in was used by another machine, too, or it or its maker "
-                "was revoked"
+                "the invite that let it in was also used by another machine, or the invite or "
+                "the inviting machine was revoked"
             )
         elif known.is_revoked(membership.chain):
             why = "the machine that let it in was revoked"
@@ -205,14 +206,15 @@ def check_still_member(home: Home, membership: Membership) -> None:
         with suppress(OSError):
             write_file(home.out, message.encode())
         raise ConfigError("not-a-member", message, OUT_HINT) from None
-    # The membership is valid, so a saved reason was a mistake, for example due to a wrong clock.
+    # The membership is valid. Any saved reason for its loss was a mistake, for example due to a
+    # wrong clock, so delete it.
     home.out.unlink(missing_ok=True)
 
 
 def forget_grid(home: Home) -> None:
-    """Delete the home's membership, and everything else that it stores about its grid's members.
+    """Delete the home's membership, and everything that the home stores about the other members.
 
-    This includes its part of the file system grid://.
+    The home's part of the file system grid:// is deleted too.
     """
     for path in (
         home.membership,
@@ -245,10 +247,10 @@ def forget_if_out(home: Home) -> None:
 
 
 def role_despite(home: Home, invite_text: str) -> str:
-    """Return the role that this machine keeps if the invite has no effect on it, and "" otherwise.
+    """Return this machine's current role if the invite would be ignored, and "" otherwise.
 
-    An invite has no effect if the machine is already a member of that grid, and did not join with
-    this invite.
+    An invite is ignored if the machine is already a member of that grid. If the machine joined with
+    this very invite, the result is "" too.
     """
     invite, identity = _invite(invite_text), identity_of(home)
     saved = load(home, identity)

@@ -1,9 +1,9 @@
-"""Restarts, under its old id, a job that was still running when its home had format 1.
+"""Restarts a job that was still running when the peer's data folder was upgraded from format 1.
 
 Each job has a Raft log, of which several peers store a replica in a *journal* on disk. A log of
 format 1 is useless after the upgrade, because it holds pickles and events that only the old
 release's workers understand. The job therefore gets a new, empty log, and its script starts again
-from the first line.
+from the first line. The job keeps its id.
 
 The difficulty is that the job's peers are upgraded one at a time, and each must create the new log
 without asking the others. If each created a Raft group of its own, the job would have several
@@ -55,8 +55,9 @@ upgrade.
 """
 OUTPUT: Final = ("stdout", "stderr", "stdout.missing", "stderr.missing")
 INCARNATION: Final = 2
-"""The incarnation of all new replicas. The values 0 and 1 are reserved: in the message `Surveyed`,
-they mean that a peer has no replica, or another replica than the one asked about.
+"""The incarnation of all new replicas. The values 0 and 1 are reserved for the message `Surveyed`,
+in which 0 means that a peer has no replica, and 1 means that the request named the wrong
+incarnation.
 """
 JOURNAL_FORMAT: Final = 2
 CHECKSUM_BYTES: Final = 16
@@ -68,7 +69,7 @@ truncated BLAKE3 hash of the rest of the file.
 class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
     """The content of the file `replica` in an old journal.
 
-    Release 871222d deleted the file `log` of old journals, but left this one.
+    Release 871222d deleted the file `log` of old journals, but left the file `replica`.
     """
 
     job: bytes
@@ -110,7 +111,7 @@ def holders(folder: Path) -> set[bytes]:
 def _free_place(folder: Path, name: str) -> Path:
     """Return `folder`, or a nested subfolder of it, in which `name` doesn't exist yet.
 
-    The name can already exist if the home was upgraded, downgraded, and is being upgraded again.
+    The name can already exist if the peer was upgraded, downgraded, and is being upgraded again.
     """
     while (folder / name).exists():
         folder /= RETIRED
@@ -138,7 +139,7 @@ def _old_replicas(folder: Path) -> list[_OldReplica]:
 
 
 def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
-    """Return the bytes of a journal that holds nothing but the founding of the job's group."""
+    """Return the bytes of a journal that holds only the founding records of the job's group."""
     spec = codec.decode(signed.payload, JobSpec)
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]

@@ -3,7 +3,7 @@
 A journal is a sequence of numbered frames. `journal.py` writes each frame in one piece and syncs it
 before it begins the next one. This module builds and parses frames, and does no I/O.
 
-The hard part is to judge an invalid frame after a crash. If a power cut interrupted the last write,
+The hard part is to classify an invalid frame after a crash. If a power cut interrupted the write,
 that frame was never acknowledged and can safely be dropped. This is called a torn write. If the
 disk corrupted the frame later, dropping it would make the member forget data that it had
 acknowledged, which Raft does not allow. The journal must then be reported as damaged (Alagappan et
@@ -17,7 +17,8 @@ as damage:
 - After a torn write, each sector holds either the new bytes or the old content, which is zeroes or
   the end of the file. A frame whose sectors all arrived but whose checksum is wrong is therefore
   damage.
-- Frame 0 is synced before the file gets its name, so any error in it is damage.
+- A new journal is written under a temporary name, and is renamed only after frame 0 was synced.
+  Any error in frame 0 is therefore damage.
 - A small separate file, the mark, records how many bytes were synced. An invalid frame within those
   bytes is damage.
 
@@ -44,9 +45,11 @@ _CHECK: Final = struct.Struct(">I")
 _BEGIN: Final = 0x4A
 _MAGIC: Final = b"\xd7jfr"
 _END: Final = b"\xa5"
-"""The last byte of a frame. The first and last bytes of a frame and of its header each have at
-least two bits set. If such a byte is the frame's only byte in a sector, one flipped bit therefore
-cannot turn it into zero, which would look like a torn write.
+"""The last byte of a frame.
+
+A sector may contain just one byte of a frame: the first or last byte of the frame or of its header.
+If a flipped bit turned that byte into zero, the damage would look like a torn write. Each of these
+bytes therefore has at least two bits set.
 """
 CHAIN_BYTES: Final = 16
 HEAD_BYTES: Final = _FIELDS.size + _CHECK.size + len(_MAGIC)
@@ -84,9 +87,7 @@ class Chain:
         return self._value
 
     def fields(self, head: bytes | memoryview) -> tuple[int, int] | None:
-        """Return the payload's length and the frame's number, or None if `head` is no valid
-        header.
-        """
+        """Return the payload's length and the frame's number, or None if the header is invalid."""
         if len(head) < HEAD_BYTES or head[-len(_MAGIC) :] != _MAGIC:
             return None
         if head[_FIELDS.size : -len(_MAGIC)] != self._check(head[: _FIELDS.size]):
@@ -140,18 +141,21 @@ class Frames:
         is unknown.
         """
         if not self.payloads:
-            return "its beginning is incomplete"
+            return "the first frame is incomplete or corrupt"
         if self.good_bytes < synced_bytes:
             return "acknowledged records are missing at the end"
         rest = self._data[self.good_bytes :]
         if self._is_followed(rest):
             return "records are missing in the middle"
         if rest and not self._is_cut_short(rest):
-            return "the last record is bad"
+            return "the last record is corrupt"
         return ""
 
     def _is_followed(self, rest: bytes) -> bool:
-        """Return whether a later frame follows the invalid one, which proves that it was synced."""
+        """Return whether a later frame follows the invalid frame at the start of `rest`.
+
+        A later frame proves that the invalid frame had been synced.
+        """
         position = rest.find(_MAGIC)
         while position >= 0:
             start = position + len(_MAGIC) - HEAD_BYTES

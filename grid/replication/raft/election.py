@@ -66,7 +66,11 @@ class CandidateRole(LeaderRole):
         self._count()
 
     def _count(self) -> None:
-        """Advance if a majority has granted its vote, or give up if that has become impossible."""
+        """Count the votes.
+
+        A majority in a pre-vote starts the real election. A majority in the real election makes
+        this member the leader. If a majority has become impossible, this member becomes a follower.
+        """
         config = self.log.config
         granted = sum(self.votes.get(node) is True for node in config.voters)
         denied = sum(self.votes.get(node) is False for node in config.voters)
@@ -114,14 +118,14 @@ class CandidateRole(LeaderRole):
         if granted:
             if self.role is Role.PRE_CANDIDATE:
                 self._become_follower(self.term, None)
-            self._require(self.role is Role.FOLLOWER, "only a follower votes for another")
+            self._require(self.role is Role.FOLLOWER, "only a follower may vote for another member")
             self.vote = sender
             self._hard_point = Point.PERSIST_VOTE
             self._restart_election_timer()
         self._send(Point.SEND_VOTE, sender, VoteReply(self.term, granted))
 
     def _free_to_vote(self, candidate: NodeId) -> bool:
-        """Return whether this member has not voted for another candidate in this term (3.4)."""
+        """Return whether this term's vote is unused or was already given to `candidate` (3.4)."""
         return self.vote in (None, candidate)
 
     def _up_to_date(self, request: RequestVote) -> bool:

@@ -47,8 +47,8 @@ class FollowerRole(RaftBase):
     def _append_entries(self, sender: NodeId, message: AppendEntries) -> None:
         """Append the entries in a message from the current leader, and reply."""
         previous, entries = message.prev_index, message.entries
-        # Entries up to base_index were discarded here. They were committed, so they must match the
-        # leader's.
+        # This member has replaced its entries up to base_index with a snapshot, so it can't compare
+        # them. They were committed, so they must match the leader's entries.
         if previous < self.log.base_index:
             entries = tuple(entry for entry in entries if entry.index > self.log.base_index)
             matches, previous = True, min(self.log.base_index, previous + len(message.entries))
@@ -77,7 +77,7 @@ class FollowerRole(RaftBase):
         return ()
 
     def _refuse_entries(self, sender: NodeId, message: AppendEntries) -> None:
-        """Reject the entries, with a hint at the last index where the two logs may still agree.
+        """Reject the entries, and report the last index at which the two logs may still agree.
 
         The leader's entries before `prev_index` have terms of at most `prev_term`. Entries with a
         higher term in this member's log therefore cannot match.

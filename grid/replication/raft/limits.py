@@ -14,8 +14,9 @@ lost without causing an election.
 """
 ELECTION_S: Final = 2.0
 """The minimum election timeout. It must outlast a network outage of one second, such as a Wi-Fi
-handover. TCP doubles its retransmission delay, so after such an outage it may resume only after 1.7
-s. The last message before the outage may be one heartbeat interval older still.
+handover. TCP doubles its retransmission delay after each attempt, so such an outage can stall a
+connection for 1.7 seconds. The timeout also allows for one heartbeat interval of silence before the
+outage began.
 """
 ELECTION_SPREAD_S: Final = 1.2
 """The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
@@ -52,8 +53,9 @@ INFLIGHT_BYTES_MAX: Final = 1 << 20
 send queue for that follower.
 """
 LOG_BYTES_SNAPSHOT: Final = 4 << 20
-"""A new snapshot is requested when the entries after the last one exceed this size. A job's state
-is about as large, so disk use and restart time stay within a small multiple of the state's size.
+"""A new snapshot is requested when the entries after the previous snapshot exceed this size. A
+job's state has roughly the same size, so the log never takes much more disk space, or much longer
+to load, than the state itself.
 """
 LOG_TRAIL_BYTES_MAX: Final = 1 << 20
 """The maximum size of the entries that stay in memory although a snapshot covers them. They let a
@@ -72,9 +74,9 @@ MEMBERS_MAX: Final = 32
 so a malicious configuration must not be able to list arbitrarily many.
 """
 CATCH_UP_ENTRIES_MAX: Final = 1_024
-"""The maximum number of entries that a learner (a member without a vote) may lack when it becomes a
-voter. This is one full AppendEntries, which takes far less than an election timeout to transfer
-(section 4.2.1).
+"""A learner (a member without a vote) can become a voter once it is at most this many entries
+behind the leader. These entries fit into one AppendEntries, which takes far less than an election
+timeout to transfer (section 4.2.1).
 """
 NODE_BYTES_MAX: Final = 32
 """The maximum length of the peer id in a `NodeId`. A real peer id has 20 bytes."""

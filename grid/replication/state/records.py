@@ -10,10 +10,13 @@ A stage can have millions of tasks, so it is stored as ranges of task numbers in
 tables refer to blobs and peers by small numbers, which the job's `Names` assigns.
 
 After a change of leader, the job's script runs again, which is called a replay. The replayed script
-may create other tasks under the same numbers, or cut them into other segments. Each old segment
-that a new one overlaps is then invalid as a whole. Its remaining tasks move to `left_segments` and
-`left_results`, where the replay can still reuse their results until those task numbers are used
-again too.
+may use the same task numbers for different tasks, or group the tasks into different segments. An
+old segment becomes invalid as a whole when a new segment overlaps it. The old segment's tasks
+outside the overlap move to `left_segments` and `left_results`. The replay can still reuse their
+results from there, until new segments cover those task numbers too.
+
+In an unordered stage, the script receives results as they finish. A result's *turn* is its position
+in that order of delivery, and is recorded so that a replay delivers the results in the same order.
 """
 
 from __future__ import annotations
@@ -49,14 +52,14 @@ class Done(NamedTuple):
     lo: int
     hi: int
     first: int
-    """The task to which the first value in `result` belongs."""
+    """The number of the task that produced the first value in `result`. It can be less than
+    `lo`.
+    """
     result: Where
     peer: bytes
     elapsed_us: int
     turn: int
-    """The position of task `lo` in the order in which the script receives the results of unordered
-    stages, or -1 if the task has no such position.
-    """
+    """The turn of task `lo`, or -1 if the task has no turn."""
 
 
 class Piece(msgspec.Struct, frozen=True, gc=False):
@@ -77,9 +80,10 @@ class Piece(msgspec.Struct, frozen=True, gc=False):
 class Names:
     """The numbers by which the tables of one job refer to blobs and peers.
 
-    A blob is listed with its size and the peers that held it. Numbers are only added, so copies of
-    a record can share this object. The exception is a checkpoint, which removes unused blobs, but
-    which also ends the replay that uses such copies.
+    A blob is listed with its size and the peers that held it. Copies of a `StageRecord` can share
+    this object, because existing numbers normally never change. Only a checkpoint (a saved state of
+    the script) removes unused blobs. That is safe because only a replay uses copies, and a
+    checkpoint ends the replay.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
@@ -239,7 +243,10 @@ class Segments(_NamedTable):
 
 
 def among(tasks: Mapping[int, object], lo: int, hi: int) -> list[int]:
-    """Return the keys of `tasks` that lie in [lo, hi), scanning whichever of the two is smaller."""
+    """Return the keys of `tasks` that lie in [lo, hi).
+
+    For speed, this iterates over the mapping or the range, whichever is smaller.
+    """
     few, many = (range(lo, hi), tasks) if hi - lo < len(tasks) else (tasks, range(lo, hi))
     return [task for task in few if task in many]
 
@@ -292,8 +299,8 @@ class StageRecord:
         self.blobs: dict[int, tuple[Stored, ...]] = {}
         """The blobs that each completed task has stored, by task number."""
         self.lost: Results | None = None
-        """The tasks whose results were lost, kept so that they get their old turns when they
-        rerun.
+        """The tasks whose results were lost. They are recorded so that each gets its old turn when
+        it runs again.
         """
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
@@ -305,7 +312,7 @@ class StageRecord:
 
     @property
     def queues(self) -> bool:
-        """True if the script receives this stage's results as they finish, so that they have
+        """True if the script receives this stage's results as they finish, which gives them
         turns.
         """
         return self.parent is None and not self.ordered

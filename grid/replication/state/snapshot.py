@@ -35,9 +35,10 @@ from grid.replication.state.records import (
 
 VERSION: Final = 3
 VERSION_WITH_NEEDS: Final = 4
-"""The version of a snapshot that has the field `needs`, which lists the features that the job
-requires. An older release would ignore that field, so this version makes it refuse the snapshot
-instead. Jobs without such requirements still use VERSION, which older releases can read.
+"""The version of a snapshot that has the field `needs`, which lists the features that a peer must
+support to work on the job. An older release would silently ignore that field, so the higher version
+number makes such a release refuse the snapshot. Jobs without such requirements still use VERSION,
+which older releases can read.
 """
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
@@ -103,8 +104,9 @@ class _Renumbering:
 def encode_state(job_state: JobState, provisional: Provisional | None = None) -> bytes:
     """Return the snapshot of `job_state`.
 
-    Pass `provisional` if the snapshot is the start of a new, unconfirmed history of the job. It
-    then replaces `job_state.provisional`.
+    When most copies of the log are unreachable, the remaining copies start a separate history of
+    the job from a snapshot. For such a snapshot, pass `provisional`, which describes the start of
+    that history. It is encoded in place of `job_state.provisional`.
     """
     renumbering = _Renumbering()
     stages = tuple(
@@ -160,7 +162,7 @@ def decode_state(data: bytes) -> JobState:
     try:
         return _restore(snapshot, JobState())
     except (ValueError, OverflowError, IndexError) as error:
-        raise CodecError(f"not a job's state: {error}") from None
+        raise CodecError(f"the snapshot does not describe a valid job state: {error}") from None
 
 
 def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
@@ -254,8 +256,8 @@ def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
             payload is not None and blob != NOWHERE
         ):
             raise ValueError(
-                f"row [{lo}, {hi}) refers to blob index {blob}, but either has inline data too "
-                f"or exceeds the blob table of {len(table.names.blobs)} entries"
+                f"row [{lo}, {hi}) refers to blob index {blob}, but either the row also has inline "
+                f"data or the index is outside the blob table of {len(table.names.blobs)} entries"
             )
         if isinstance(table, Results):
             if not 0 <= columns[PEER] < len(table.names.peers):
@@ -264,7 +266,10 @@ def _fill(table: Results | Segments, rows: tuple[_Row, ...]) -> None:
                     f"but the peer table has {len(table.names.peers)} entries"
                 )
             if columns[-1] != NO_TURN and not 0 <= columns[-1] + lo <= NUMBER_MAX:
-                raise ValueError(f"row [{lo}, {hi}) has the impossible turn {columns[-1] + lo}")
+                raise ValueError(
+                    f"row [{lo}, {hi}) has an impossible position in the order of results: "
+                    f"{columns[-1] + lo}"
+                )
         elif not (columns[0] <= lo and hi <= columns[0] + columns[1] and columns[2] >= 0):
             raise ValueError(
                 f"row [{lo}, {hi}) does not fit its segment (first, count, size) = {columns[:3]}"

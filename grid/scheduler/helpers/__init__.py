@@ -1,11 +1,11 @@
-"""Gives a job's tasks to other peers, its *helpers*, and takes in their results.
+"""Gives a job's tasks to other peers, its *helpers*, and receives their results.
 
 All of this runs on the job's leader. The helpers' side is in `grid.worker.stealing`.
 
 - `helpers.py` answers the helpers' messages and connects the other files. Read it first.
-- `completions.py` takes in results and failures, and acknowledges them.
+- `completions.py` receives results and failures, and acknowledges them.
 - `idle_peers.py` remembers the peers that are waiting for tasks.
-- `referrals.py` chooses the busy helpers to which idle peers are sent.
+- `referrals.py` chooses the busy helpers that an idle peer should ask for tasks.
 - `reclaim.py` takes queued tasks back when the leader itself is idle.
 - `locality.py` and `placement.py` send tasks to the peers that have their data.
 - `remote_calls.py` serves tasks that make calls themselves while they run on a helper.

@@ -1,9 +1,12 @@
 """Lets a job's leader take queued tasks back from other peers when its own slots are idle.
 
-Without this, the leader would sit idle near the end of a `map` while its helpers work through their
-queues. The leader asks a busy helper for tasks just as any idle peer would, and the helper's grant
-is signed, checked and acknowledged as usual. The leader still has the arguments of every task, so
-the grant contains only task numbers.
+A *helper* is another peer that runs the job's tasks, and a *slot* is the capacity to run one task.
+Without this module, the leader would sit idle near the end of a `map` while its helpers work
+through their queues.
+
+The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
+*grant*, a signed list of the tasks that it hands over, which the leader checks and acknowledges.
+The leader still has the arguments of every task, so the grant contains only task numbers.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class Reclaimer:
     def _wanting(self) -> bool:
         runner = self._scheduler.runner
         slots = runner.slots
-        # All remaining tasks are already with the local workers.
+        # If the local workers already have all unfinished tasks, there is nothing to take back.
         if self._scheduler.unsettled <= runner.assigned_tasks:
             return False
         return not slots.draining and runner.has_no_backlog and slots.free > 0
@@ -82,7 +85,7 @@ class Reclaimer:
             backoff_s = min(2 * backoff_s, limits.STEAL_BACKOFF_S_MAX)
 
     async def _ask_one(self) -> bool:
-        """Ask one busy helper for tasks. Return True if that yielded any."""
+        """Ask one busy helper for tasks. Return True if the helper handed over any."""
         me = self._scheduler.me
         for victim in self._busiest(me)[:1]:
             stages = ((0, self._scheduler.ledger.next_stage),)

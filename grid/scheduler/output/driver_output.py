@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 READ_BYTES: Final = 64 << 10
 PIPE_BYTES_MAX: Final = 1 << 20
-"""The largest capacity that a process can give to a pipe."""
+"""The maximum capacity of a pipe. One read of this size therefore empties the pipe."""
 
 
 class DriverOutput:
@@ -70,7 +70,10 @@ class DriverOutput:
         return stdout.at < stdout.length and not stdout.differs
 
     def skip_to(self, lengths: tuple[int, int]) -> None:
-        """Continue from a checkpoint at which stdout and stderr had these lengths."""
+        """Continue from a checkpoint (a saved state of the script).
+
+        `lengths` are the lengths that stdout and stderr had at the checkpoint.
+        """
         self._tell_difference()
         for replayed, length in zip(self._replayed.values(), lengths, strict=True):
             replayed.skip_to(length)
@@ -85,5 +88,6 @@ class DriverOutput:
         if self._replayed[1].differs:
             self._recorder.tell(
                 "stdout",
-                "the script wrote something else when it was run again after its leader was lost",
+                "the script was run again after the job's leader was lost, "
+                "and printed different output than before",
             )

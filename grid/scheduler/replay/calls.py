@@ -1,12 +1,13 @@
-"""Finds a recorded call that equals a call which a restarted script submits.
+"""Finds the recorded call that matches a call made by a restarted script.
 
-After a job's leader has died, the script runs again and may submit its calls in another order.
+After a job's leader has died, the script runs again and may submit its calls in a different order.
 `matching.py` uses this module to find their recorded results anyway. Two calls are equal if they
 share a *key*, which is a hash of the call's pickled arguments (`items.py`).
 
-The job's log stores arguments in *segments*, each of which holds consecutive calls. A segment with
-a single call needs no bytes, because its digest is the key. The bytes of other segments are either
-in the log or in a blob. This module does no I/O, so the caller must supply those in blobs.
+The job's log stores arguments in *segments*, each of which holds consecutive calls. If a segment
+has only one call, the segment's digest (its hash) is the key. Otherwise the keys must be computed
+from the segment's bytes, which are either in the log or in a separate file called a blob. This
+module does no I/O, so the caller must read the blobs and pass their bytes to `Arguments.supply`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from grid.replication.state.records import Piece
 from grid.scheduler.replay.items import Keys, NotItemsError, digest, split
 
 KEYS_KEPT_MAX: Final = 1 << 16
-"""The cache of keys is cleared when it holds more than this many calls, which take a few MB."""
+"""The cache of keys is cleared when it covers more calls than this, at a size of a few MB."""
 
 
 class Arguments:
@@ -31,8 +32,9 @@ class Arguments:
         self._kept = 0
 
     def supply(self, stored: Stored, data: bytes) -> None:
-        """Take the bytes of `stored`, which is part of a blob. Call this before asking for any
-        keys.
+        """Store `data`, the bytes of the part of a blob that `stored` describes.
+
+        Call this before asking for any keys.
         """
         if len(data) == stored.size:
             self._given.setdefault(stored.blob, []).append((stored.offset, data))
@@ -87,7 +89,7 @@ class Call(NamedTuple):
     """The position of a recorded call."""
 
     turn: int
-    """The position of the call's result in the order of delivery, or -1 if it has none."""
+    """The result's position in the order in which the script received results, or -1 if none."""
     stage: int
     task: int
 
@@ -102,8 +104,9 @@ class Pool:
                 self._calls.setdefault(key, []).append(call)
 
     def take(self, keys: Keys, is_used: Callable[[Call], bool]) -> Call | None:
-        """Remove and return an unused call with one of these keys, lowest turn first, or return
-        None.
+        """Remove and return an unused call that has one of these keys, or return None.
+
+        Among the calls with the same key, the call with the lowest `turn` is chosen.
         """
         for key in keys:
             calls = self._calls.get(key)

@@ -1,9 +1,10 @@
 """Reads what a job's log says about a range of tasks, for a script that is being run again.
 
-The record of a stage keeps results, failures and lost results in separate tables. When an earlier
-replay has replaced a segment (the pickled arguments of consecutive tasks), the remains of the old
-segment are in yet other tables, whose names begin with `left_`. The functions here merge these
-tables into one view for `matching.py`. They do no I/O.
+The log has a record for each stage (the tasks of one `map`, or the calls of one function). The
+record keeps results, failures and lost results in separate tables. An earlier rerun of the script
+may also have replaced part of a segment (the pickled arguments of consecutive tasks). The rest of
+the old segment is then in further tables, whose names begin with `left_`. The functions here merge
+all these tables into one view for `matching.py`. They do no I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Entry(NamedTuple):
     """
     what: tuple[int, Where, bytes, int] | TaskFailed | None
     """A result as (first, result, peer, elapsed_us), or a failure, or None if the result is lost.
-    `first` is the task with which the result's bytes begin.
+    `result` can hold the values of several tasks, and `first` is the number of the first such task.
     """
 
     def part(self, lo: int, hi: int) -> Entry:

@@ -9,7 +9,7 @@ applies these rules:
 1. A stage continues a recorded stage that has the same function, the same parent task, and the same
    choice of ordered or unordered results. Each recorded stage is continued at most once.
 2. A segment that was recorded at the same position, with the same number of tasks and the same
-   digest, gets its recorded results. This is the usual case.
+   digest (hash), gets its recorded results. This is the usual case.
 3. In any other segment, submitted calls are matched one by one, because the script may have made
    them in another order. A call is first compared with the recorded call at the same position, and
    then with all recorded calls of the same function and parent.
@@ -24,7 +24,8 @@ Each recorded result of the script's unordered stages has a *turn*, which is its
 order of delivery. Among equal recorded calls, the one with the lowest turn is used first.
 
 The matcher works on a copy of the record, because the job's state keeps changing. It does no I/O.
-Instead, `needed` lists the recorded arguments that are in blobs, and `supply` takes their bytes.
+Some recorded arguments are in blobs, which are files outside the log. `needed` lists them, and the
+caller reads them and passes their bytes to `supply`.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ Kind: TypeAlias = tuple[bytes, bool, Parent]
 
 
 class Reuse(NamedTuple):
-    """A recorded result or failure that settles tasks [lo, hi) of the current run."""
+    """A recorded result or failure that is reused for tasks [lo, hi) of the current run."""
 
     lo: int
     hi: int
@@ -94,20 +95,20 @@ class RecordMatcher:
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
         self._moved: dict[int, RangeSet] = {}
-        """The tasks whose results were lost here but recorded again at another position, by
-        stage.
+        """The tasks, by stage, whose results were lost and were later recorded again under a
+        different stage or task number.
         """
         self._siblings: dict[Kind, list[int]] = {}
         """All recorded stages of each kind."""
         self._called: set[int] = set()
         """The stages that consist of submitted calls."""
         self._passed: dict[tuple[bytes, Parent], int] = {}
-        """The number of recorded calls that the script has passed without using their results, by
-        function and parent. Later calls may still match them.
+        """The number of recorded calls whose results went unused because the script made a
+        different call at their position, by function and parent. Later calls may still match them.
         """
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
-        """The blobs that each task has stored, including those of its own calls, by stage and
-        task.
+        """The blobs that each task has stored, by stage and task. They include the blobs stored by
+        the tasks that it started.
         """
         # A stage has a higher index than its parent's stage, so the reverse order visits children
         # first.
@@ -134,8 +135,8 @@ class RecordMatcher:
     def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.
 
-        A turn that is among `turns` has been recorded again elsewhere, so its entry here is
-        removed.
+        If a lost result's turn is among `turns`, the result has been recorded again at a different
+        position. Its entry is therefore removed from `stage.lost`.
         """
         assert stage.lost is not None
         found: list[Range] = []
@@ -162,9 +163,9 @@ class RecordMatcher:
         """Return the index of the recorded stage that a new stage continues.
 
         `first` is the number of tasks and the digest of the new stage's first segment. A recorded
-        stage that starts with the same segment is preferred, and otherwise the earliest one is
-        chosen. An empty stage, for which `first` is None, can only continue an empty one. If there
-        is no match, this returns None, and the caller must call `opened`.
+        stage that starts with the same segment is preferred, and otherwise the earliest candidate
+        is chosen. An empty stage, for which `first` is None, can only continue an empty recorded
+        stage. If there is no match, this returns None, and the caller must call `opened`.
         """
         free = self._free.get((function, ordered, parent), [])
         for index in free:
@@ -190,9 +191,9 @@ class RecordMatcher:
     ) -> Verdict:
         """Match the segment of tasks [first, first + count) with the record.
 
-        Tasks that the verdict neither reuses nor cancels must run, unless a comparison matches
-        them. `data` holds the segment's bytes if they are available. Without them, a segment can
-        match a call at another position only if it has a single task.
+        Tasks that the verdict neither reuses nor cancels must run, unless `compared` later finds
+        results for them. `data` holds the segment's bytes if they are available. Without the bytes,
+        a segment can match a call at another position only if the segment has a single task.
         """
         record = self._stages.get(stage)
         end = first + count
@@ -268,8 +269,9 @@ class RecordMatcher:
     def compared(self, stage: int, first: int, count: int, equal: Iterable[Range]) -> list[Reuse]:
         """Return the recorded results for a segment that the script's process has compared.
 
-        `equal` lists the tasks whose arguments are unchanged. The turns of the other tasks are
-        dropped, so the caller should then deliver the results of `order.ready()`.
+        `equal` lists the tasks whose arguments are unchanged. Delivery stops waiting for the turns
+        of the other tasks. That can unblock later results, so the caller should then deliver the
+        results of `order.ready()`.
         """
         record = self._stages.get(stage)
         if record is None:
@@ -325,18 +327,18 @@ class RecordMatcher:
         return found
 
     def supply(self, stored: Stored, data: bytes) -> None:
-        """Take the bytes of a part that `needed` has listed. Call this before any stage is
-        opened.
+        """Store the bytes of a part that `needed` has listed. Call this before opening any
+        stage.
         """
         self._arguments.supply(stored, data)
 
     # ---- matching ----
 
     def _match(self, stage: int, first: int, keys: list[Keys]) -> Iterator[tuple[int, Entry]]:
-        """Match the calls from task `first` on, and yield each matched task with its recorded
-        entry.
+        """Match the calls whose keys are `keys`, numbering them from task `first`.
 
-        Consecutive tasks that share one recorded result are yielded as a single entry.
+        A key is a hash of a call's arguments. This yields each matched task with its recorded
+        entry. Consecutive tasks that share one recorded result are yielded as a single entry.
         """
         here = self._here(stage, first, first + len(keys))
         run: tuple[int, Entry] | None = None
@@ -415,8 +417,9 @@ class RecordMatcher:
             self._used_turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
 
     def _take(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
-        """Mark the matched entries as used, and return the results and failures that they still
-        have.
+        """Mark the matched entries as used, and return their results and failures.
+
+        Entries whose results are lost or were not stored are left out.
         """
         reuse: list[Reuse] = []
         for lo, entry in matched:

@@ -2,18 +2,21 @@
 
 This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. When
 a stage (the tasks of one `map` or one function) has no queued tasks left, a peer with an idle slot
-runs a copy of the task that has been late for longest.
+(capacity for one task) runs a copy of the task that has been late for longest.
 
-- The time limit is twice the median duration of the stage's tasks. If a peer holds no more tasks
-  than it has slots, they all run at once, and each is timed separately. If it holds more, they all
-  become late when the peer finishes no task within the limit.
+- A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
+  than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
+  more, we can't tell which are running, so they all become late when the peer finishes no task
+  within the time limit.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
   transfer may take longer than running the task again. The leader's own idle slots then run the
   tasks whose results would arrive last.
 - A task runs on at most two peers, and possibly on the leader in addition. The leader is exempt
   because two other peers may both still be waiting for arguments that the leader already has.
-- An impure task is never copied, and neither is a task that waits for calls of its own.
-- The first result counts. The other peer is asked to drop the task at its next heartbeat.
+- A task with side effects (`pure=False`) is never copied. Neither is a task that waits for other
+  tasks that it has started.
+- The first result counts. The peer that is still running the task is asked to drop it at that
+  peer's next heartbeat.
 """
 
 from __future__ import annotations
@@ -35,15 +38,21 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SLOWNESS: Final = 2.0
-"""A task is late after this multiple of the median. Tasks of one stage seldom differ by more."""
+"""A task is late after this multiple of the median duration. The durations within a stage seldom
+differ by more.
+"""
 LATE_S: Final = 2 * limits.HEARTBEAT_S
 """No task is late sooner than this, because peers report their tasks only once per heartbeat."""
 SAMPLES_MAX: Final = 65
-"""A stage's median is taken over this many of its most recent reports."""
+"""A stage's median duration is computed from this many of the latest reported durations."""
 SILENT_HEARTBEATS: Final = 2.5
-"""A peer that has missed two heartbeats may be stopped, although its claims are still valid."""
+"""A peer that is silent for this many heartbeat intervals has missed two heartbeats. It may be
+paused, even though the leader has not yet reassigned its tasks.
+"""
 ALL: Final = -1
-"""Replaces the stage and the task in a key of `Speculator._since_s` that covers a whole peer."""
+"""The placeholder for the stage and the task in a key of `Speculator._since_s`. Such a key times a
+whole peer instead of a single task.
+"""
 
 
 class Arrival(NamedTuple):
@@ -73,16 +82,18 @@ class Speculator:
         self._durations: dict[int, deque[float]] = {}
         """The most recently reported seconds per task, by stage."""
         self._since_s: dict[tuple[PeerId, int, int], float] = {}
-        """The time since which a task has been running, keyed by (peer, stage, task). The key
-        (peer, ALL, ALL) has the time since which a peer with queued tasks has finished none.
+        """The time at which a task was first seen running, keyed by (peer, stage, task). For a peer
+        with queued tasks, the key (peer, ALL, ALL) holds the start of the period in which the peer
+        has finished no task.
         """
         self._late: list[tuple[float, PeerId, TaskRange]] = []
         """The late tasks that any peer may copy, as (start time, current holder, tasks), oldest
         first.
         """
         self._slow: list[tuple[float, PeerId, TaskRange]] = []
-        """The tasks that only the leader may copy. Either another peer's result would have to cross
-        the same slow link, or two other peers have the task already.
+        """The tasks that only the leader may copy. A task is listed if its result is slow to
+        arrive, because the result of a copy on another peer would have to cross the same slow link.
+        A task is also listed if two other peers already have it.
         """
         self._stalled: set[PeerId] = set()
         """The peers that have queued tasks and have finished none within the time limit."""
@@ -125,8 +136,8 @@ class Speculator:
                             self._stalled.add(peer)
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
-        # After a change of leader, a peer may hold tasks that the restarted script has not declared
-        # again yet.
+        # After a change of leader, a peer may hold tasks that the restarted script has not created
+        # again yet. Those tasks can't be copied.
         late = [each for each in late if each[2].lo < stages[each[2].stage].declared]
         self._slow = self._slower_than_here(
             [each for each in arrivals if each.work.stage in late_s]
@@ -152,7 +163,10 @@ class Speculator:
     def _slower_than_here(
         self, arrivals: Sequence[Arrival]
     ) -> list[tuple[float, PeerId, TaskRange]]:
-        """Return the tasks that run faster here than their results arrive, latest arrival first."""
+        """Return the tasks that the leader could rerun before their results arrive.
+
+        The tasks whose results would arrive last come first.
+        """
         # If two peers are sending the same results, only the earlier arrival matters.
         first = {each.work: each for each in reversed(arrivals)}
         slow = [each for each in first.values() if each.after_s > self._duration_s(each.work.stage)]
@@ -170,8 +184,8 @@ class Speculator:
         never: Mapping[int, RangeSet],
         arrivals: Sequence[Arrival],
     ) -> Iterator[tuple[float, PeerId, TaskRange]]:
-        """Yield the late tasks that only the limit of two peers keeps from being copied."""
-        # Without any holdings, this returns just the tasks that wait for calls of their own.
+        """Yield the late tasks that could be copied if two peers did not already have them."""
+        # Given no tables, `_not_to_copy` returns only the tasks that wait for other tasks.
         barred = self._not_to_copy([])
         for index, ranges in self._runner.held().items():
             barred[index].update(ranges)
@@ -207,9 +221,9 @@ class Speculator:
     def copies(
         self, peer: PeerId, tags: frozenset[str], memory_bytes: int, slots: int
     ) -> list[TaskRange]:
-        """Take late tasks for a peer that has `slots` idle slots, the given tags and the given
-        memory.
+        """Remove and return late tasks for an idle peer to copy.
 
+        The peer has `slots` idle slots, and only gets tasks that fit its `tags` and `memory_bytes`.
         Each slot gets one task, or as many short tasks as it can run in two heartbeats.
         """
         free = float(slots)

@@ -73,9 +73,10 @@ class Fetcher:
     ) -> None:
         """Create a fetcher.
 
-        `request` sends short queries separately from `read`, so that they do not queue behind
-        chunks. `me` is this peer's id. It selects the chunk at which large downloads start, so that
-        different peers start at different chunks and can then exchange them.
+        `request` sends short queries. It is separate from `read` so that the queries do not queue
+        behind chunks. `me` is this peer's id, which determines the chunk at which large downloads
+        start. Different peers thus start at different chunks, and can then download chunks from
+        each other.
         """
         self.store = store
         self.meter = Meter()
@@ -143,11 +144,14 @@ class Fetcher:
     ) -> None:
         """Download a blob into the store unless it is already there.
 
-        The arguments and errors are those of `fetch`. Unlike `fetch`, this method does not give a
-        small blob a file of its own. Read the blob with `store.read`.
+        The arguments and errors are those of `fetch`. Small blobs may share a file in the store.
+        Unlike `fetch`, this method does not copy such a blob to a separate file, so read the blob
+        with `store.read`.
         """
         if not 0 <= size <= BLOB_BYTES_MAX:
-            raise ValueError(f"no blob has {size} bytes")
+            raise ValueError(
+                f"a blob's size must be between 0 and {BLOB_BYTES_MAX} bytes, not {size}"
+            )
         shared = self._shared.setdefault(blob, _Shared())
         shared.users += 1
         try:
@@ -177,7 +181,9 @@ class Fetcher:
         Raises BlobUnavailable or OSError, and ValueError if the range is invalid.
         """
         if not 0 <= offset <= offset + length <= size <= BLOB_BYTES_MAX:
-            raise ValueError(f"[{offset}, {offset + length}) is no range of a blob of {size} bytes")
+            raise ValueError(
+                f"[{offset}, {offset + length}) is not a valid range in a blob of {size} bytes"
+            )
         look = partial(self.look, blob=blob)
         transfer = Transfer(
             self.store, self._read, self._chunk_slots, blob, size, holders, more_holders, "", look

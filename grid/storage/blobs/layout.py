@@ -7,8 +7,8 @@ A blob is a file named by the hash of its content. The store's root folder conta
 - `tmp/`, the files that are being written;
 - `packs/`, the files in which many small blobs are stored together.
 
-`tmp/` and `packs/` are emptied when the store starts. Elsewhere, a file that does not have a blob's
-name is never read or deleted.
+`tmp/` and `packs/` are emptied when the store starts. In the other folders, the store ignores any
+file whose name is not a blob's hash, and never reads or deletes it.
 """
 
 from __future__ import annotations
@@ -24,8 +24,9 @@ from grid.storage.blobs.disk import Disk
 SHARDS = tuple(f"{number:02x}" for number in range(256))
 """The names of the blob folders, one for each value of a hash's first byte.
 
-With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed,
-because deleting all 256 when a temporary grid ends takes a second on some disks.
+With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed.
+A temporary grid deletes its store when it ends, and deleting 256 folders takes a second on some
+disks.
 """
 
 

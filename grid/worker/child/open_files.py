@@ -1,8 +1,9 @@
 """Flushes the files that a task has written to but not closed.
 
 A normal Python program flushes its open files when it exits, so scripts often omit `close`. A
-worker process keeps running long after a task's files have been collected and sent with its result.
-The worker therefore flushes open files before it collects them.
+worker process, however, does not exit after a task. It collects the files that the task wrote and
+sends them with the task's result. Buffered data would be missing from those files, so the worker
+flushes them first.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ class OpenFiles:
 
     def __init__(self) -> None:
         self.files: weakref.WeakSet[IO[Any]] = weakref.WeakSet()
-        """The files that may still be open. It is usually empty, so check it before calling
-        `flush`.
+        """The files that may still be open. The set is usually empty, so callers can save time by
+        checking it before they call `flush`.
         """
 
     def watch(self) -> None:

@@ -1,11 +1,11 @@
 """Seeds the global generators of `random` and `numpy.random`, so that tasks are reproducible.
 
-A worker seeds them before each task, with a seed that depends only on the job and the task's
-position in it. The driver, which runs the script, seeds them once.
+A worker seeds the generators before each task, with a seed that depends only on the job and the
+task's position in the job. The driver (the process that runs the script) seeds them once.
 
 Seeding takes a few microseconds, which is longer than a trivial task. A generator is therefore
-seeded only once its module has been imported. If a task imports the module, it is seeded right
-then.
+seeded only if its module has been imported. If a task imports the module, the generator is seeded
+during that import.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ MASKS = {"random": -1, "numpy.random": 0xFFFFFFFF}
 class Seeder:
     """Seeds the generators that this process has imported.
 
-    Create only one per process, because it takes over the single hook that reports imports.
+    Create only one Seeder per process. It sets `MODULES.on_import`, so a second Seeder would
+    replace the first one's import hook.
     """
 
     def __init__(self, job_seed: int) -> None:
         self.active = False
-        """True if any generator is imported. Callers check this first, to avoid calling `seed`."""
+        """True if a generator has been imported. While it is False, callers can skip `seed`."""
         self._job_seed = job_seed
         self._stage = -1
         self._base = stage_seed(job_seed, -1)
@@ -63,6 +64,7 @@ class Seeder:
             return
         self._loaded[name] = seed
         self.active = True
-        # Seed only the new generator. The task may already have used or seeded the other one.
+        # Seed only the new generator. The task may already have used or seeded the other generator,
+        # and seeding that again would reset its state.
         if self._seed_of is not None:
             seed(self._seed_of() & MASKS[name])

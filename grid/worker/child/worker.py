@@ -1,11 +1,12 @@
 """The main loop of a worker, the process that runs a job's tasks.
 
-The daemon on this machine sends tasks in batches called bundles. The worker runs them one at a time
-in its main thread, and reports each task exactly once. It exits when the daemon disconnects.
+The daemon on this machine sends tasks in batches called bundles. The worker runs the tasks one at a
+time in its main thread, and reports each task exactly once. It exits when the daemon disconnects.
 
-Bundles that arrive while a task is running are queued. The main thread can't read the socket at
-such times, unless the task itself is waiting for grid calls. A background thread, the clock thread,
-therefore wakes up regularly to read messages and to send any results and output that are due.
+Bundles that arrive while a task is running are queued. While it runs a task, the main thread reads
+the socket only if the task waits for a call of its own, such as a nested `grid.map`. A background
+thread, the clock thread, therefore wakes up regularly to read messages and to send any results and
+output that are due.
 """
 
 from __future__ import annotations
@@ -27,20 +28,23 @@ from grid.worker.child.start import start_child
 from grid.worker.child.tasks import TaskLoop
 
 TICK_S: Final = 0.1
-"""The clock thread's interval. It bounds how long a long task can delay earlier results, printed
-output, or the answer to a `wire.Revoke`.
+"""The clock thread's interval. It limits how long a running task can delay earlier results, printed
+output, or the answer to a `wire.Revoke` (the daemon's request to return a queued bundle).
 """
 NESTED_TICK_S: Final = 0.02
-"""The clock thread's interval while a task has made grid calls of its own. It is shorter because
-those calls may need the capacity that the waiting task gives up.
+"""The clock thread's interval once a task has started tasks of its own. A task that waits for such
+tasks gives up its core, which they may need in order to run. The shorter interval lets the clock
+thread notice the wait sooner.
 """
 IDLE_S: Final = 1.0
 """The interval at which an idle worker checks whether the daemon is still connected."""
 
 
 def main(sock: socket.socket, progress_fd: int) -> NoReturn:
-    """Run tasks until the daemon disconnects. `progress_fd` is shared memory for the task's
-    index.
+    """Run tasks until the daemon disconnects.
+
+    `progress_fd` is shared memory in which the worker writes the index of the running task, so that
+    the daemon can read it.
     """
     channel = Channel(sock, wire.to_child_decoder)
     # A process that a task forks is not a worker, and must not keep the socket open.

@@ -1,4 +1,6 @@
-"""The daemon's end of the connection to one worker or driver process, called the child.
+"""The daemon's end of the connection to a child process.
+
+The child is either a worker, which runs a job's tasks, or a driver, which runs a job's script.
 
 The connection has up to three parts. A Unix socket carries frames, each a message with a body, in
 both directions. A worker also has a pipe for its stderr, and a progress cell. The cell is a few
@@ -25,16 +27,18 @@ from grid.ipc import frames, wire
 from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10
-"""The most bytes that one read takes from the socket."""
+"""The maximum number of bytes that one read takes from the socket."""
 _INPUT = bytearray(RECEIVE_BYTES)
 """The read buffer that all channels share. Allocating a new one would cost more than handling a
 small frame.
 """
 TURN_FRAMES = 256
-"""The number of frames after which other trio tasks get a turn. One read can hold 20,000 frames."""
+"""The number of frames after which the reader yields to other trio tasks. One read can return
+20,000 frames, and handling them all without yielding would stall the daemon.
+"""
 LINGER_S = 0.2
-"""The longest wait for a dead child's last output. One of its subprocesses may keep the pipe
-open.
+"""The maximum time to wait for a dead child's last output. The limit is needed because a subprocess
+of the child may keep the stderr pipe open.
 """
 
 
@@ -67,8 +71,8 @@ class ChildChannel:
         self._out_waiting = trio.Event()
         self._cell = cell
         self._stages: dict[int, int] = {}
-        """The stage of each bundle (batch of tasks) that was sent and is not finished, by its
-        number.
+        """The stage (the `map` or function) that each unfinished bundle belongs to, by bundle
+        number. A bundle is a batch of tasks that was sent to the child.
         """
         self._finished = (-1, -1)
         """The (number, stage) of the last finished bundle, whose output may still be in the
@@ -149,8 +153,9 @@ class ChildChannel:
         return message, body
 
     async def _read(self) -> None:
-        """Read from the socket, first waiting for data if it was empty. Always yields to trio
-        once.
+        """Read from the socket, first waiting for data if the previous read emptied the socket.
+
+        This always yields to trio once.
         """
         try:
             if self._drained:
@@ -191,10 +196,10 @@ class ChildChannel:
         finally:
             self._stderr_closed.set()
 
-    # ---- which task it runs ------------------------------------------------------------------
+    # ---- the task that the child is running ----
 
     def progress(self) -> tuple[int, int]:
-        """Return the running task's index, or -1, and its start in CLOCK_MONOTONIC nanoseconds."""
+        """Return the running task's index (-1 if none) and start time (CLOCK_MONOTONIC, in ns)."""
         if self._cell is None:
             return -1, 0
         index, started_ns, _, _ = wire.PROGRESS.unpack_from(self._cell)

@@ -4,14 +4,14 @@ A job lists its packages in a lock, a requirements file with pinned versions and
 `environment.py` uses an `Installer` when this machine has a sandbox.
 
 - A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
-- Wheels come from the package index that this machine is configured to use. For these, uv has the
-  user's settings, but it runs no code from the packages and can write only to the new environment
-  and its cache.
+- Wheels come from the package index that this machine is configured to use. uv installs them with
+  the user's settings, but it runs no code from the packages and can write only to the new
+  environment and to uv's cache.
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
-  installed in a sandbox that has the network and a separate cache. The machine's owner must allow
-  this.
-- Files are copied, never linked, from a cache. The finished environment may contain no symbolic
-  links except those that uv created with it.
+  installed in a sandbox that has network access and a separate cache. The machine's owner must
+  allow this.
+- Files are always copied from the cache, and never linked. The only symbolic links allowed in the
+  finished environment are those that uv made when it created the empty environment.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
-"""The most packages that may lack a wheel. uv names only one per attempt, so each costs a retry."""
+"""The maximum number of packages that may lack a wheel. uv reports only one such package per
+attempt, so each of them costs another attempt.
+"""
 _LINE: Final = re.compile(
     r"([a-z0-9][\w.-]*)(\[[\w.,-]+\])?(==[\w.+!]+| @ https?://[\w.:/%+~=?&#@-]+)"
     r"""( ;( [\w'"(<>=!~][\w'"().<>=!~*,-]*)+)?( --hash=\w+:[0-9a-f]+)+""",
@@ -60,7 +62,8 @@ def requirements(lock_text: str) -> list[str]:
     for line in lines:
         if not _LINE.fullmatch(line):
             raise EnvironmentFailed(
-                f"{CANT_BUILD}{line[:80]!r} is no package with a version or http(s) URL, and a hash"
+                f"{CANT_BUILD}{line[:80]!r} is not a valid requirement: expected a package "
+                "with a pinned version or an http(s) URL, followed by a hash"
             )
     return lines
 
@@ -98,7 +101,8 @@ class Installer:
             )
         if await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
-                f"{CANT_BUILD}a package has replaced its Python, or left links or special files"
+                f"{CANT_BUILD}a package has replaced the environment's Python, "
+                "or left links or special files"
             )
 
     async def _install_wheels(self, lines: list[str], venv: Path) -> list[str]:
@@ -114,12 +118,12 @@ class Installer:
         while True:
             if sources and not self.builds:
                 how = (
-                    "type there: grid leave; grid join -d --allow-network. "
-                    "Or trust the submitter there: grid trust PEER"
+                    "on that machine, type: grid leave; grid join -d --allow-network. "
+                    "Or make that machine trust the submitter: grid trust PEER"
                 )
                 why = (
                     f"{_name(sources[0])} has no wheel on the index, "
-                    f"and building it on {self.limits.name} takes the network"
+                    f"and building it on {self.limits.name} requires network access"
                 )
                 raise EnvironmentFailed(f"{CANT_BUILD}{why}: {how}")
             wheels = [line for line in lines if line not in sources]
@@ -161,8 +165,9 @@ class Installer:
             *env.get("UV_FIND_LINKS", "").split(","),
         ]
         readable = [tools.uv_program(), *filter(os.path.isabs, paths)]
-        # Make a shell the sandbox's process 1. bubblewrap waits for process 1, whose exit completes
-        # only when all other processes are gone, so no build can outlive this call.
+        # Run a shell as process 1 of the sandbox. The kernel finishes the exit of process 1 only
+        # after all other processes in the sandbox are gone, and bubblewrap waits for that exit. No
+        # process of a build can therefore outlive this call.
         first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
         with self.sandbox.command(
             first,

@@ -34,9 +34,7 @@ class Kind(enum.IntEnum):
     """The path is read-only, unless it lies inside a writable mount."""
     LINK = enum.auto()
     PRIVATE = enum.auto()
-    """The path is replaced by a folder of the job's own, unless another mount shows the real
-    one.
-    """
+    """The job sees a private folder at this path, unless another mount shows the real folder."""
 
 
 SHOWN: Final = Kind.WRITABLE, Kind.READ_ONLY, Kind.READABLE
@@ -46,7 +44,8 @@ class Mount(NamedTuple):
     """One entry of the sandbox's file system.
 
     `path` is absolute, and none of its parents is a symbolic link. `source` is the file or folder
-    to mount there, or "" for the machine's file at the same path. For a link, it is the target.
+    to mount at `path`, or "" to mount the machine's own file at that path. For a symbolic link,
+    `source` is the link's target.
     """
 
     path: str
@@ -57,8 +56,9 @@ class Mount(NamedTuple):
 class Layout(NamedTuple):
     """The bubblewrap options for a sandbox's file system, and a description of the result.
 
-    `facades` are the empty parent folders and the hidden folders, and `private` are the folders
-    that the job's own replace. `mounted` are the mount points inside private folders.
+    `facades` lists the folders that exist only as parents of mounts, and the hidden folders.
+    `private` lists the paths at which the job sees a private folder instead of the machine's
+    folder. `mounted` lists the mount points inside those private folders.
     """
 
     options: list[str]
@@ -68,7 +68,7 @@ class Layout(NamedTuple):
 
 
 def resolve(path: str, kind: Kind, source: str = "") -> list[Mount]:
-    """Return a mount for each symbolic link in an absolute path, followed by one for its target."""
+    """Return a mount for each symbolic link in an absolute path, and then for the resolved path."""
     links: list[Mount] = []
     real, left = "/", path.split("/")
     while left and len(links) < LINKS_MAX:
@@ -109,14 +109,15 @@ def plan_mounts(mounts: Iterable[Mount]) -> Layout:
         outer = made[above].kind
         if not _is_needed(mount.kind, outer):
             continue
-        # A job could rename a parent folder, and the next sandbox would then fail to protect this
-        # path. Mount points can't be renamed, so make each parent a mount point.
+        # Inside a writable mount, a job could rename a parent folder of this path. The files would
+        # then be at a different path, where the next sandbox would not protect them. Mount points
+        # can't be renamed, so make each parent a mount point.
         if outer is Kind.WRITABLE:
             made.update((path, Mount(path, Kind.WRITABLE)) for path in between)
         elif outer not in SHOWN:
             facades.update(dict.fromkeys(between))
-            # Facades inside a private folder need a read-only mount of their own. Dot folders such
-            # as ~/.cache stay writable, because programs expect to write there.
+            # A private folder is writable, so facades inside it need a separate read-only mount.
+            # Dot folders such as ~/.cache stay writable, because programs expect to write there.
             if (
                 outer is Kind.PRIVATE
                 and between

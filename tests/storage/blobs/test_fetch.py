@@ -151,7 +151,7 @@ async def test_full_disk_in_the_middle_leaves_nothing(
 
 async def test_absurd_size_is_refused(store: BlobStore, autojump_clock: MockClock) -> None:
     for size in (-1, 1 << 60):
-        with pytest.raises(ValueError, match="no blob"):
+        with pytest.raises(ValueError, match="size must be between"):
             await Fetcher(store, World().read).fetch(BLOB, size, [A])
 
 
