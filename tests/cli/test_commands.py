@@ -120,7 +120,7 @@ def test_peer_stopped_since_it_joined(grid: Grid) -> None:
         ("submit --local 0 job.py", "local"),
         ("submit --local 2 -d job.py", "can't be detached"),
         ("submit --env NOT_SET_ANYWHERE job.py", "is not set here"),
-        ("submit --env =x job.py", "is no environment variable"),
+        ("submit --env =x job.py", "is not a valid environment variable"),
         ("invite --role king", "role"),
         ("invite --uses 0", "uses"),
         ("invite --expires never", "is not a duration"),

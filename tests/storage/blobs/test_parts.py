@@ -72,7 +72,7 @@ async def test_only_the_part_travels(world: World) -> None:
         world.sent = 0
         assert await world.part(offset, length) == DATA[offset : offset + length]
         assert world.sent == length
-    with pytest.raises(ValueError, match="no range"):
+    with pytest.raises(ValueError, match="not a valid range"):
         await world.part(len(DATA), 1)
 
 
