@@ -44,17 +44,19 @@ from dht.supervision import Overseer
 __all__ = ["Contact", "Node", "Unanswered"]
 
 PUBLISHED_MAX = 500
-"""The most records that one node publishes. It is just below other peers' quota for one issuer."""
+"""The most records that one node publishes. This is just below the number of records that other
+peers store for any one publisher.
+"""
 REPUBLISH_S_MIN = 30.0
 REPUBLISH_TICK_S = 5.0
 REPUBLISHED_PER_TICK = 16
 LOOKUP_TRIES = 2
-"""A lookup that gets no answer is repeated, because in a grid of two peers it takes only three lost
-datagrams to cause that.
+"""The number of attempts at a lookup that gets no answer. A second attempt is worthwhile because,
+in a grid of two peers, just three lost datagrams make a lookup fail.
 """
 OTHER_PLACE_S = 1.0
-"""After one place of a key has returned records, a lookup waits only this long for the other place,
-whose peers may be stalling on purpose.
+"""Once the peers at one of a key's two places have returned records, a lookup waits only this long
+for the peers at the other place. Those peers may be stalling on purpose.
 """
 WIDER_MAX = 64
 """The most contacts in the second, wider search that `locate` makes if the first finds nothing."""
@@ -276,8 +278,8 @@ class Node:
         return protocol.router.get(contact) or contact
 
     def expect(self, chain: Chain) -> None:
-        """Cache a member's chain, so that its first datagrams are not rate-limited as a
-        non-member's.
+        """Cache a member's certificate chain in advance. Otherwise the member's first datagrams
+        would fall under the rate limit for non-members.
         """
         with suppress(MembershipError):
             self._protocol.introductions.trust.learn(chain, self.clock())
@@ -302,7 +304,7 @@ class Node:
         now_s = self.clock()
         old = self._published.get((key, record_kind))
         if old is None and len(self._published) >= PUBLISHED_MAX:
-            raise RecordError(f"this peer publishes {PUBLISHED_MAX} records already")
+            raise RecordError(f"this peer already publishes the maximum of {PUBLISHED_MAX} records")
         held = [
             r
             for r in self._storage.records(key, record_kind)
@@ -381,8 +383,8 @@ class Node:
         return max(counts)
 
     async def _store_once(self, record: Record, target: Target) -> int:
-        """Store `record` at the contacts nearest to `target`, replacing those that do not
-        answer.
+        """Store `record` at the contacts nearest to `target`, and return how many acknowledged it.
+        If a contact does not answer, the next candidate is tried instead.
         """
         protocol = self._protocol
         known = protocol.router.find_neighbors(target)

@@ -42,7 +42,7 @@ def contained(what: str) -> Iterator[list[Exception]]:
         yield found
     except* Exception as faults:
         error = faults.exceptions[0] if len(faults.exceptions) == 1 else faults
-        log.error("%s failed, all else goes on", what, exc_info=error)
+        log.error("%s failed, but the daemon's other activities continue", what, exc_info=error)
         found.append(error)
 
 

@@ -1,4 +1,6 @@
-"""The DHT's data types and rules. Nothing here does I/O, and the current time is an argument.
+"""The data types and rules of the distributed hash table (DHT), in which peers find each other.
+
+Nothing in this package does I/O or reads a clock. Callers pass the current time as an argument.
 
 Start with `identity.py` (a peer's key and id) and `membership.py` (certificates and roles).
 

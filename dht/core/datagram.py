@@ -31,7 +31,9 @@ DATAGRAM_BYTES_MAX = 1_400
 (1,420).
 """
 ID_LENGTH = 8
-"""The length of a message id in bytes. An attacker who cannot see a request cannot guess its id."""
+"""The length of a message id in bytes. It is long enough that an attacker who cannot see a request
+cannot guess the request's id.
+"""
 TOKEN_BYTES = 8
 NO_TOKEN = bytes(TOKEN_BYTES)
 ANYBODY = bytes(ID_BYTES)
@@ -102,14 +104,16 @@ def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:
         + payload
     )
     if len(datagram) > DATAGRAM_BYTES_MAX:
-        raise ValueError(f"a datagram of {len(datagram)} B; the limit is {DATAGRAM_BYTES_MAX} B")
+        raise ValueError(
+            f"the datagram has {len(datagram)} B, but the limit is {DATAGRAM_BYTES_MAX} B"
+        )
     return datagram
 
 
 def parse(data: bytes) -> Envelope:
     """Split a datagram into its parts. Raises `OtherVersion` or `CodecError`."""
     if len(data) <= len(MAGIC) or data[: len(MAGIC)] != MAGIC:
-        raise CodecError("not a datagram of a grid")
+        raise CodecError("the datagram does not start with the grid's magic bytes")
     if data[len(MAGIC)] != VERSION:
         raise OtherVersion(data[len(MAGIC)])
     if not HEAD_BYTES < len(data) <= DATAGRAM_BYTES_MAX:

@@ -43,7 +43,7 @@ class Identity:
 
     def __init__(self, seed: bytes) -> None:
         if len(seed) != KEY_BYTES:
-            raise ValueError(f"a seed has {KEY_BYTES} bytes, not {len(seed)}")
+            raise ValueError(f"a seed must have {KEY_BYTES} bytes, not {len(seed)}")
         self._key = SigningKey(seed)
         self.seed = bytes(seed)
         self.public: bytes = bytes(self._key.verify_key)
@@ -71,8 +71,10 @@ class Identity:
 def verify(public: bytes, domain: str, payload: bytes, signature: bytes) -> None:
     """Raise `BadSignature` unless the key `public` made `signature` for `domain` and `payload`."""
     if len(signature) != SIGNATURE_BYTES or len(public) != KEY_BYTES:
-        raise BadSignature(f"wrong length: signature {len(signature)} B, key {len(public)} B")
+        raise BadSignature(
+            f"the signature ({len(signature)} B) or the key ({len(public)} B) has the wrong length"
+        )
     try:
         crypto_sign_open(signature + _message(domain, payload), public)
     except (CryptoError, ValueError, TypeError):
-        raise BadSignature("the signature does not fit key, domain and payload") from None
+        raise BadSignature("the signature does not match the key, domain and payload") from None

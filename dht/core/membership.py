@@ -1,9 +1,10 @@
 """Certificates, which prove that a peer is a member of a grid and state what it may do.
 
-A grid's id is the public key of its root. A member proves its membership with a chain of
-certificates. The root signs the first certificate, the holder of each certificate signs the next,
-and the last one is the member's own. For example, if the founder A invites B and B invites C, then
-C's chain is (root signs A, A signs B, B signs C).
+Each grid has a root key pair, and the root's public key is the grid's id.
+
+A member proves its membership with a chain of certificates. The root signs the first certificate,
+the holder of each certificate signs the next, and the last one is the member's own. For example, if
+the founder A invites B and B invites C, then C's chain is (root signs A, A signs B, B signs C).
 
 - Every signer must have the `INVITE` role, and can give only roles that it has itself. An admin can
   give any role.
@@ -36,8 +37,8 @@ CHAIN_LENGTH_MAX = 32
 CERTIFICATE_LIFETIME_S = 365 * 86_400
 """The default lifetime of a certificate."""
 CHAINS_CACHED_MAX = 1_024
-"""The size of the cache of verified chains. It needs an entry of about 200 B for each peer in
-contact.
+"""The number of verified chains that are cached. The cache needs one entry, of about 200 B, for
+each peer that this peer talks to.
 """
 ANY_TIME = -1.0
 """Pass this value as `now_s` to skip the expiry checks."""
@@ -63,8 +64,8 @@ ROLES: dict[str, Role] = {
 
 
 class MembershipError(Exception):
-    """A chain, grant or statement is not valid. The message gives the reason and is shown to
-    users.
+    """A certificate chain, an invite or a signed change of membership is not valid. The message
+    gives the reason and is shown to users.
     """
 
 
@@ -106,7 +107,9 @@ class Amendments:
     invite was already used up.
     """
     kept: set[Subject] = field(default_factory=set)
-    """The members that stay valid even if a member earlier in their chain is revoked."""
+    """The members that an admin has chosen to keep. They stay valid even if a member earlier in
+    their chain is revoked.
+    """
     extended: dict[Subject, int] = field(default_factory=dict)
     """The new expiry, as a Unix time, of each certificate that has been extended."""
 
@@ -133,7 +136,9 @@ class Amendments:
         """Raise `MembershipError` if the chain is revoked or expired."""
         if not self.holds(chain, now_s):
             raise MembershipError(
-                "revoked" if self.is_revoked(chain) else "the certificate expired"
+                "the certificate is revoked"
+                if self.is_revoked(chain)
+                else "the certificate expired"
             )
 
 
@@ -159,15 +164,15 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
     certificates and to invites.
     """
     if not held & Role.INVITE:
-        raise MembershipError("signed by a member that may not invite")
+        raise MembershipError("the signer may not invite other machines")
     if given & ~int(ALL_ROLES) or given <= 0:
-        raise MembershipError(f"unknown roles {given}")
+        raise MembershipError(f"the value {given} names no roles, or unknown roles")
     if held & Role.ADMIN:
         return
     if given & ~int(held):
-        raise MembershipError("gives roles its signer does not hold")
+        raise MembershipError("the signer may not give roles that it does not hold")
     if owner not in (peer_id(key), issuer_owner):
-        raise MembershipError("names an owner its signer does not speak for")
+        raise MembershipError("the owner must be the new machine or the signer's owner")
 
 
 def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate) -> None:
@@ -182,7 +187,9 @@ def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate
     )
     if certificate.issuer != issuer:
         raise MembershipError(
-            "of another grid" if above is None else "a certificate in the chain is missing"
+            "the certificate belongs to another grid"
+            if above is None
+            else "a certificate in the chain is missing"
         )
     check_roles(certificate.roles, held, certificate.owner, certificate.key, owner)
     payload = _signed(
@@ -202,9 +209,9 @@ def verify_chain(
     Raises `MembershipError` if any certificate is invalid, or if the chain is revoked or expired.
     """
     if not chain:
-        raise MembershipError("no certificate")
+        raise MembershipError("the chain has no certificate")
     if len(chain) > CHAIN_LENGTH_MAX:
-        raise MembershipError(f"a chain of over {CHAIN_LENGTH_MAX} certificates")
+        raise MembershipError(f"the chain has over {CHAIN_LENGTH_MAX} certificates")
     above = None
     for certificate in chain:
         verify_link(grid, above, certificate)
@@ -248,9 +255,9 @@ class Membership:
         self, grid: bytes, identity: Identity, chain: Chain, amendments: Amendments | None = None
     ) -> None:
         if not chain or chain[-1].key != identity.public:
-            raise MembershipError("the certificate is of another key")
+            raise MembershipError("the certificate belongs to another key")
         if chain[0].issuer != grid:
-            raise MembershipError("the certificate is of another grid")
+            raise MembershipError("the certificate belongs to another grid")
         self.grid = grid
         self.identity = identity
         self.chain = chain
@@ -301,13 +308,14 @@ class Membership:
         """
         owner = owner or peer_id(key)
         if not self.roles & Role.INVITE:
-            raise MembershipError("this peer may not invite: its role does not include it")
+            raise MembershipError("this peer may not invite, because its role does not allow that")
         check_roles(int(roles), self.roles, owner, key, self.owner)
         if len(self.chain) >= CHAIN_LENGTH_MAX:
             raise MembershipError(
-                "this peer is too many invitations from the root: ask one that joined earlier"
+                "this peer is too many invitations away from the grid's founder: "
+                "ask for an invite from a machine that joined earlier"
             )
         if key in self.amendments.revoked:
-            raise MembershipError("revoked")
+            raise MembershipError("the new member's key is revoked")
         certificate = issue(self.grid, self.identity, key, roles, owner, int(now_s) + lifetime_s)
         return (*self.chain, certificate)

@@ -9,9 +9,10 @@ which say which certificates are still valid.
 - A revocation is never dropped. It is accepted only while its signer is still a member, so a
   revoked admin cannot retaliate. Revocations are passed on in the order in which they were
   accepted, so those that an admin signed before its own revocation stay in force.
-- A certificate is void if its sponsor is revoked. The sponsor is the inviter's chain or, for a
-  renewal, the member's previous chain. A revoked member therefore gains nothing by renewing or by
-  using its invite at a peer that has not yet heard of the revocation.
+- Each admission names a sponsor, and the admitted certificate is void if the sponsor is revoked.
+  The sponsor is the inviter's certificate chain or, for a renewal, the member's previous chain. A
+  revoked member therefore gains nothing by renewing or by using its invite at a peer that has not
+  yet heard of the revocation.
 - Peers that cannot reach each other may admit more machines than an invite allows. The machines
   that the inviter admitted itself rank first, then the earliest, then those with the lowest keys.
   For example, if a single-use invite admits A at 10:00 and B at 10:05 on two sides of a partition,
@@ -55,8 +56,8 @@ ROOM_BYTES = 4 << 20
 PAGE_BYTES = 128 << 10
 """A page ends with the statement that reaches this size. Verifying a page takes about 0.1 s."""
 DISPUTE_S = 7 * 86_400
-"""A machine can lose its admission to a conflicting statement for this long after its invite
-expired. The period gives a network partition time to heal.
+"""The time after an invite's expiry during which a conflicting statement can still void an
+admission that used the invite. The period gives a network partition time to heal.
 """
 CLOCK_SKEW_S = 86_400
 
@@ -73,7 +74,9 @@ def name_of(statement: Statement) -> bytes:
 
 
 def _rank(admitted: Admitted) -> tuple[bool, int, bytes]:
-    """Return the sort key for uses of one invite. The lowest keys keep their admission."""
+    """Return the sort key for the admissions that used one invite. If the invite was used too
+    often, the admissions that sort first stay valid.
+    """
     return signer(admitted) != admitted.sponsor[-1].key, admitted.at_s, admitted.claim.key
 
 
@@ -113,10 +116,12 @@ class Roster:
         The result can differ from `chain`, which shows who signed each certificate. The signer may
         be another member that acted for the inviter, or that renewed the certificate later.
 
-        Return () if the line cannot be determined. This happens if the admissions form a cycle,
-        since one of them must be false. It also happens if the owner changes at a certificate whose
-        admission is missing, in a grid that has recorded admissions from its start, since that
-        certificate may be a renewal.
+        Return () if the line cannot be determined, which happens in two cases:
+
+        - The admissions form a cycle, so at least one of them is false.
+        - A certificate has a different owner than its signer, and its admission is missing although
+          the grid has recorded admissions from its start. That certificate may be a renewal, so its
+          signer may not be the inviter.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -143,7 +148,10 @@ class Roster:
     # ---- invites ----
 
     def uses(self, invite: bytes, terms: bytes) -> list[Admitted]:
-        """Return one admission for each machine that used this invite, the best ranked first."""
+        """Return one admission for each machine that used an invite, sorted by `_rank`.
+
+        `invite` is the invite's public key, and `terms` is the hash of the invite's terms.
+        """
         best: dict[bytes, Admitted] = {}
         for admitted in sorted(self._uses.get((invite, terms), ()), key=_rank):
             best.setdefault(admitted.claim.key, admitted)
@@ -197,9 +205,10 @@ class Roster:
         return names
 
     def overruled(self, page: bytes) -> list[bytes]:
-        """Return the signers of revocations on `page` that this peer rejects as revoked admins.
+        """Return the signers of the revocations on `page` that this peer rejects.
 
-        Revocations whose keys are all revoked here anyway are ignored. A non-empty result means
+        This peer rejects a revocation if it considers the signer to be revoked. A revocation is not
+        reported if this peer has revoked all of its keys anyway. A non-empty result therefore means
         that this peer and the page's sender disagree about who is a member.
         """
         known = self.amendments
@@ -223,12 +232,15 @@ class Roster:
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
-            # A recovery key is an admin's key that is kept offline and cannot renew itself. An
-            # admin may therefore be extended up to its certificate's own expiry.
+            # An extension normally reaches at most one certificate lifetime into the future. But a
+            # recovery key is an admin's key that is kept offline and cannot renew itself. An
+            # admin's extension may therefore reach as far as the expiry in the admin's certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:
-                raise MembershipError("an extension that is outdated, or for too long")
+                raise MembershipError(
+                    "the extension is outdated or reaches too far into the future"
+                )
             if (
                 leaf.subject in self.amendments.extended
                 and self._bytes[self._room(statement)] < 2 * ROOM_BYTES
@@ -238,9 +250,9 @@ class Roster:
             each.grant and each.grant.expires_s + DISPUTE_S < now_s
             for each in self._displaced(statement)
         ):
-            raise MembershipError("it is too late to dispute that invite")
+            raise MembershipError("it is too late to dispute the uses of that invite")
         if self._bytes[self._room(statement)] >= ROOM_BYTES:
-            raise MembershipError("the list of members is full: revoke who has filled it")
+            raise MembershipError("the list of members is full: revoke the member that filled it")
 
     def _displaced(self, new: Statement) -> list[Admitted]:
         """Return the admissions that would become void if `new` were accepted."""
@@ -364,8 +376,8 @@ class Roster:
         """
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
-        # This peer's own extension is sent first, because the chain of a machine that this peer
-        # admits may be valid only with it.
+        # This peer's own extension is sent first. The chain of a machine that this peer admits
+        # contains this peer's certificate, which may have expired unless the extension is known.
         extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
         return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))

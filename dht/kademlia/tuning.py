@@ -14,22 +14,28 @@ class Tuning:
     """The settings of one node. Intervals are in seconds, and rates are per second."""
 
     alive_for_s: float = 3.0
-    """A contact that was heard from within this time is not pinged. A dead peer is removed after 5
-    to 9 s.
+    """A contact (a peer in the routing table) is not pinged if it was heard from within this time.
+    With the defaults, a dead peer is removed after 5 to 9 s.
     """
     pings_per_s: float = 7.0
-    """The ping rate with up to 20 contacts. It reaches each every 3 s and costs 0.5 % of a core."""
+    """The ping rate of a node with up to 20 contacts. Each contact is then pinged about every 3 s,
+    which costs 0.5 % of a core.
+    """
     pings_per_s_large: float = 2.0
-    """The ping rate with more than 20 contacts. The contacts that were silent longest go first."""
+    """The ping rate of a node with more than 20 contacts. The contacts that have been silent
+    longest are pinged first.
+    """
     second_miss_after_s: float = 0.8
-    """The pause after a contact's first missed request, which outlasts a brief Wi-Fi outage."""
+    """The pause before a contact that missed a request is tried again. The pause is long enough to
+    outlast a brief Wi-Fi outage.
+    """
     discover_s_max: float = 30.0
     """The longest interval between searches for new neighbours. The interval doubles from 1 s."""
     refresh_s: float = 300.0
     """The interval at which inactive buckets of the routing table are refreshed."""
     bootstrap_s_max: float = 15.0
-    """The longest pause between tries of all known addresses while the node has no contact. The
-    pause doubles from 0.5 s.
+    """The longest pause between attempts to reach the known addresses, while the node has no
+    contacts. The pause starts at 0.5 s and doubles.
     """
     rebootstrap_s: float = 30.0
     """The interval at which silent addresses are tried again, so that a partitioned grid
@@ -40,10 +46,12 @@ class Tuning:
     them.
     """
     reoffer_s: float = 900.0
-    """The interval at which a peer near a key sends its records again to all peers that should
-    store them.
+    """The interval at which a node resends the records whose keys are near its id to all peers that
+    should store them.
     """
     republish_s_max: float = 600.0
-    """The longest interval at which a node stores its own records again. It doubles from 30 s."""
+    """The longest interval at which a node publishes its own records again. The interval starts at
+    30 s and doubles.
+    """
     save_s: float = 2.0
     """The interval at which the contacts are saved if they have changed. They take at most 4 KB."""

@@ -29,7 +29,7 @@ class Context:
     task: int | None
     """The task's index in its stage. None in the script."""
     attempt: int
-    """0 in a task's first run, and one more each time that the task is run again."""
+    """The number of earlier runs of this task, which is 0 in the task's first run."""
     peer: str
     """The id of this machine's peer (the grid's daemon) in hexadecimal."""
     peer_name: str
@@ -88,7 +88,7 @@ def output(name: str | os.PathLike[str]) -> Path:
         or not relative.parts
     ):
         raise ValueError(
-            f"{text!r} is no name for an output: give a path below output/, without '..'"
+            f"{text!r} is not a valid name for an output: give a path below output/, without '..'"
         )
     path = Path(os.getcwd(), "output", relative)
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -56,7 +56,9 @@ HOLDERS_KNOWN_MAX = 200_000
 hold.
 """
 _holders: dict[str, tuple[str, ...]] = {}
-"""The ids of the machines that held each blob of `grid://` when this process listed it."""
+"""The ids of the machines that held each blob of `grid://` when this process last listed the blob's
+file.
+"""
 
 
 class File(pathlib.PosixPath):
@@ -99,11 +101,11 @@ class File(pathlib.PosixPath):
 
     def _set(self, size: int, blob: str, name: str) -> None:
         self.size = size
-        # This is the hash of the file's blob, or "" if the file is copied with the script. The blob
-        # is fetched before a task that gets the file starts.
+        # `_blob` is the hash of the file's blob, or "" if the file is copied with the script. The
+        # blob is fetched before the start of any task that receives the file.
         self._blob = blob
-        # With a blob, this is the file's name in the manifest if that differs from its path.
-        # Without a blob, it is the file's location on this machine if that differs.
+        # If the file has a blob, `_name` is the file's name in the manifest. Otherwise it is the
+        # file's location on this machine. In both cases it may be empty if it equals the path.
         self._name = name
 
     @staticmethod
@@ -136,8 +138,8 @@ class File(pathlib.PosixPath):
         )
         if offset < 0 or length < 0:
             raise ValueError(
-                f"{self.name} has no part of {length} bytes at offset {offset}: "
-                "neither may be negative"
+                f"can't take {length} bytes at offset {offset} from {self.name}: "
+                "the offset and the length must not be negative"
             )
         return StoredFile(self.url or self.name, *cut(self.extents, offset, length))
 
@@ -320,7 +322,7 @@ class StoredFile(_ByContent, File):
         if not _only_reads(mode):
             raise PermissionError(
                 errno.EACCES,
-                "a stored file can't be changed: write another, and grid.store it",
+                "a stored file can't be changed: write a new file and pass it to grid.store",
                 self._name,
             )
         reader = io.BufferedReader(
@@ -360,8 +362,9 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
         for file in _listed(session, folder, text):
-            # Prefer the manifest's entry if the local file may not exist on other machines: if it
-            # has an absolute path, or is a link to or a copy of a fetched input.
+            # A local file may not exist on other machines, so prefer the manifest's entry in three
+            # cases: the path is absolute, the file is a link, or the file is a copy of a fetched
+            # input.
             if (
                 str(file) not in found
                 or file.is_absolute()
@@ -380,7 +383,9 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
 
 
 def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the ids of the machines that hold `blob`, which are the best places for its tasks."""
+    """Return the ids of the machines that hold `blob`. Tasks that read the blob run best on those
+    machines.
+    """
     return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
 
 
@@ -391,7 +396,7 @@ def _in_catalogue(pattern: str) -> list[File]:
         info for info in fs.glob(pattern).warn_if_stale() if "/." not in f"/{info.path[start:]}"
     ]
     if not found:
-        raise FileNotFoundError(f"no file matches {pattern!r}: see what there is with grid ls")
+        raise FileNotFoundError(f"no file matches {pattern!r}: list the files with grid ls")
     if len(_holders) > HOLDERS_KNOWN_MAX:
         _holders.clear()
     _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)

@@ -15,18 +15,21 @@ from grid.api.session.current import current
 from grid.ipc import wire
 
 _granted: WeakKeyDictionary[Requests, set[str]] = WeakKeyDictionary()
-"""The features that the leader has confirmed, for each session. A process may run several jobs."""
+"""The features that the leader has confirmed. They are kept per session (connection to the grid),
+because one process may run several jobs.
+"""
 
 
 def need(feature: str) -> None:
-    """Return once all machines that keep the job's log or get its tasks have this feature.
+    """Wait until all machines that store the job's log or run its tasks have this feature.
 
-    Call this before sending anything that a peer without the feature would ignore or misread, in a
-    script or in a task. `feature` is a name from `grid.protocol.features`. The first call in a job
-    may take some seconds, because the leader may have to replace replicas. Later calls in the same
-    process return at once.
+    A script or a task must call this function before it sends anything that a machine without the
+    feature would ignore or misread. `feature` is a name from `grid.protocol.features`. The first
+    call in a job may take some seconds, because the leader may have to move copies of the job's log
+    to machines that have the feature. Later calls in the same process return at once.
 
-    Raises GridError if the machine that leads the job lacks the feature and can't pass the job on.
+    Raises GridError if the leader itself lacks the feature and can't hand the job over to another
+    machine.
     """
     session = current()
     granted = _granted.setdefault(session.requests, set())

@@ -7,7 +7,7 @@ integrations that it uses.
 - `sql/` runs SQL queries with DataFusion (`grid.sql`).
 - `streams/` aggregates event streams in time windows (`grid.windows`).
 - `dask/` is a scheduler for Dask (`grid.dask`), and `joblib.py` is a backend for joblib.
-- `sharing.py` lets both of those store a large argument once for many tasks.
+- `sharing.py` lets the Dask and joblib integrations store a large argument once for many tasks.
 - `hooks.py` and `startup/` register the name "grid" with Dask and joblib.
 - `filesystem.py` is the fsspec filesystem for `grid://` URLs, and `shared_reader.py` makes its
   files safe for DuckDB's threads.

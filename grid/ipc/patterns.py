@@ -2,8 +2,9 @@
 
 The command line uses this module when it packs a job, and the job's processes use it to look up
 inputs. A job's inputs are listed in its manifest, a JSON list of [name, size, blob, offset, ...].
-Names in the manifest must be relative and free of "..", so `manifest_name` encodes other paths. The
-path as the user wrote it is called the plain name.
+`blob` is the hash of the stored file that holds the input's content. Names in the manifest must be
+relative and free of "..", so `manifest_name` encodes other paths. The path as the user wrote it is
+called the plain name.
 """
 
 from __future__ import annotations
@@ -114,7 +115,7 @@ def walk(
             skip(prefix, error.strerror or "it can't be read")
             continue
         if {entry.name for entry in entries} >= PEER_HOME:
-            skip(prefix or path, "it is a peer's home, with its key")
+            skip(prefix or path, "it is a peer's home folder, which holds a secret key")
             continue
         for entry in entries:
             if entry.name.startswith(".") or entry.name == "__pycache__" or entry.name in without:
@@ -123,7 +124,7 @@ def walk(
                 if entry.is_dir():
                     key = _key(entry.path)
                     if key and key <= above:
-                        skip(prefix + entry.name, "the link leads back up")
+                        skip(prefix + entry.name, "the link leads back to a parent folder")
                     else:
                         stack.append((entry.path, f"{prefix}{entry.name}/", above | key))
                 elif entry.is_file():

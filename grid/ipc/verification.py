@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 QUORUM_MAX: Final = 9
 TRUST_RESULTS: Final = 32
 """The number of consecutive correct results after which a peer is trusted. A peer that falsifies
-one result in ten reaches this number at the first try in 3 % of jobs.
+one result in ten has a 3 % chance that its first 32 results are all correct.
 """
 SPOT_TRUST_RESULTS: Final = 3
 """The number that replaces `TRUST_RESULTS` in the mode "spot". It is enough to catch a machine that
@@ -26,28 +26,31 @@ TRUSTED_SHARE: Final = 0.125
 starts to lie gets 7 wrong results through, on average, before one is checked.
 """
 BATCH_TASKS_MAX: Final = 512
-"""The most results in one segment. The signed list of their hashes then takes 8 KiB."""
+"""The most results in one segment. A peer signs a list of the results' hashes, and this limit keeps
+that list within 8 KiB.
+"""
 PLAIN_BYTES_MAX: Final = 4 << 10
 """The largest result that may share a segment with other results."""
 LEFT_BEHIND: Final = (
     b"with --verify, what tasks leave in /tmp or ~ on other machines doesn't come home: "
     b"use a relative path"
 )
-"""A warning that a worker sends as printed text, because adding it to a result would change the
-result's hash. The peer that runs the script writes it to the job's stderr.
+"""A warning for the user. A worker sends it as printed text, because adding it to a result would
+change the result's hash. The peer that runs the script writes the warning to the job's stderr.
 """
 
 FLAGS_AT: Final = 3
 """The offset of the flags byte in a segment. A worker adds the flags below, which are left out when
 results are hashed.
 """
-# A task whose results differ is rerun under a probe, which watches for honest causes of the
-# difference. PROBED marks such a run, and each other flag marks one cause.
+# If two runs of a task give different results, the task is run again under a probe, which watches
+# for innocent causes of the difference. PROBED marks such a run, and each other flag marks one
+# cause.
 PROBED, CLOCK, LOCAL, MACHINE, CHANCE, NUMERIC = 4, 8, 16, 32, 64, 128
 READS: Final = {
     CLOCK: "it reads the clock",
     MACHINE: "it reads process ids, addresses, or the machine's name, properties or network",
-    CHANCE: "it uses threads, subprocesses, the order of a folder or unseeded random numbers",
+    CHANCE: "it uses threads, subprocesses, a folder's file order or unseeded random numbers",
 }
 """The causes that explain a difference, each with its wording for users. LOCAL (the task reads its
 machine's files or settings) and NUMERIC (it uses code whose rounding depends on the processor) are

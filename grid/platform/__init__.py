@@ -25,14 +25,15 @@ Users' processes import this package, so it depends only on the standard library
 import os
 import sys
 
-# This runs before any module of ours imports `fcntl` or `resource`, which Windows lacks.
+# Windows lacks `fcntl` and `resource`. This check runs before any of our modules imports them, so
+# that the user gets advice instead of an ImportError.
 if sys.platform == "win32":
     raise SystemExit(
         "grid does not run on Windows itself: install WSL2 with `wsl --install` and use grid there"
     )
 
 ENVIRONMENT_AT_IMPORT = dict(os.environb)
-"""The environment at the time when grid was imported, which is the fallback of
-`processes.initial_environment`. It is captured here because the other modules of this package are
-imported only on demand.
+"""The environment at the time when grid was imported. `processes.initial_environment` returns it if
+/proc is unavailable. It is captured in this file because the package's other modules are imported
+on demand, when the script may already have changed the environment.
 """

@@ -40,8 +40,8 @@ def physical_bytes() -> int:
 
 
 def allowed_cores(thread: int = 0) -> set[int]:
-    """Return the cores on which a thread may run. The id 0 means the calling thread. Errors from
-    the system raise OSError.
+    """Return the cores on which a thread may run. The id 0 means the calling thread. Raises OSError
+    if the system call fails.
     """
     if get_affinity := optional(os, "sched_getaffinity"):
         return set(get_affinity(thread))

@@ -98,8 +98,10 @@ def limit_allocations(
     limit.
 
     Not every kernel enforces the limit for mapped memory, so the grid's daemon also monitors the
-    memory of its workers. The default value of `set_limit` keeps the original `setrlimit`, because
-    the grid patches that function in a job's processes.
+    memory of its workers.
+
+    The grid patches `setrlimit` in a job's processes. The parameter `set_limit` exists so that its
+    default value holds on to the unpatched function.
     """
     with suppress(OSError, ValueError):
         set_limit(resource.RLIMIT_DATA, (size or resource.RLIM_INFINITY, resource.RLIM_INFINITY))
@@ -122,8 +124,10 @@ def umask(set_umask: Callable[[int], int] = os.umask) -> int:
     """Return this process's umask.
 
     POSIX can read the umask only by changing it briefly, which could affect other threads, so /proc
-    is tried first. The default value of `set_umask` keeps the original `os.umask`, because the grid
-    patches that function in a job's processes.
+    is tried first.
+
+    The grid patches `os.umask` in a job's processes. The parameter `set_umask` exists so that its
+    default value holds on to the unpatched function.
     """
     if found := re.search(rb"\nUmask:\s*([0-7]+)", read_kernel_file("/proc/self/status")):
         return int(found[1], 8)

@@ -95,7 +95,7 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
         sizes[pid] = {key: int(number) for key, number in _NUMBER.findall(text)}
     own = mapped = 0
     # If a process ended during the measurement, its share of the pages moved to the other
-    # processes. We skip it so that those pages don't count twice.
+    # processes. We skip the ended process so that those pages don't count twice.
     for pid, _ in living(sizes):
         kib = sizes[pid]
         own += (

@@ -1,6 +1,6 @@
 """Provides two helpers for Unix sockets, which connect the grid's processes on one machine.
 
-One works around the length limit of socket addresses. The other identifies the user at the other
+`short_address` works around the length limit of addresses. `peer_uid` finds the user at the other
 end of a connection.
 """
 

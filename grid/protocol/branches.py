@@ -44,11 +44,15 @@ ENDORSEMENT_DOMAIN: Final = "grid/epoch/1"
 VOTERS_MAX: Final = 32
 """The most voters that one Raft group may have. The Raft implementation has the same limit."""
 DEPTH_MAX: Final = 16
-"""The most ancestors that a branch may have. Each one means that the job lost its majority once."""
+"""The most ancestors that a branch may have. A job gains an ancestor each time that it loses the
+majority of its voters.
+"""
 END_MAX: Final = (1 << 32) - 1
 """The largest Raft term or log index that fits into a branch's name."""
 RANK_BYTES: Final = 8
-"""The length of the prefix of a branch's name that encodes how much of its parent's log it has."""
+"""The length of the prefix of a branch's name. The prefix encodes how much of the parent's log the
+branch copied.
+"""
 
 
 class Branch(msgspec.Struct, array_like=True, frozen=True):
@@ -70,7 +74,10 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     """
     shown: int = 0
     """The index in `path(branch)` of the last confirmed branch, which is this branch or an
-    ancestor. A job's output is shown to users only once its branch has been confirmed.
+    ancestor.
+
+    A new branch withholds the job's output from users until it is confirmed. That happens when most
+    of the former voters have joined it, or after the job's `--alone-after` time.
     """
 
     def base(self, ancestor: bytes) -> tuple[int, int]:
@@ -84,8 +91,8 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         return bases[at] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
-        """Return whether this history left `ancestor` before that branch's log entry (term,
-        index).
+        """Return whether this history split off from `ancestor` before the ancestor's log entry
+        (term, index), and therefore lacks that entry.
         """
         names = (*self.ancestors, self.name)
         if ancestor not in self.ancestors:
@@ -103,7 +110,7 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         Raises RefusedError if this branch already has `DEPTH_MAX` ancestors.
         """
         if len(self.ancestors) >= DEPTH_MAX:
-            raise RefusedError("the job lost its majority too often")
+            raise RefusedError("the job has lost the majority of its voters too often")
         digest = blake3(
             codec.encode((self.name, last_term, last_index, blake3(state).digest(), opener))
         ).digest(12)
@@ -172,24 +179,24 @@ def check_leader_proof(
     """Raise RefusedError or BadSignature unless a majority of the voters endorsed `leader`.
 
     Anyone can invent a list of voters, so at least one endorsement must come from a peer in
-    `known`. Those are the peers that the job's signed description, or a previously accepted proof,
-    names as voters.
+    `known`. `known` holds the voters that are named in the job's signed description or in a
+    previously accepted proof.
     """
     voters = set(proof.voters)
     if not voters or len(proof.voters) > VOTERS_MAX or len(proof.endorsements) > VOTERS_MAX:
         raise RefusedError(
-            f"a leader proof without voters, or with too many: {len(proof.voters)} voters and "
+            f"the leader proof has no voters or too many: {len(proof.voters)} voters and "
             f"{len(proof.endorsements)} endorsements (at most {VOTERS_MAX} of each)"
         )
     if leader not in voters:
-        raise RefusedError(f"the leader {leader.hex()[:8]} is no voter of its own leader proof")
+        raise RefusedError(f"the leader {leader.hex()[:8]} is not a voter in its own leader proof")
     known = frozenset(known)
     endorsed: set[bytes] = set()
     for endorsement in proof.endorsements:
         voter = peer_id(endorsement.key)
         if voter not in voters or voter in endorsed:
             raise RefusedError(
-                f"an endorsement by nobody among the voters, or twice by one: {voter.hex()[:8]}"
+                f"peer {voter.hex()[:8]} is not among the voters, or has endorsed the leader twice"
             )
         verify(
             endorsement.key,
@@ -200,10 +207,10 @@ def check_leader_proof(
         endorsed.add(voter)
     if 2 * len(endorsed) <= len(voters):
         raise RefusedError(
-            f"{len(endorsed)} of {len(voters)} voters endorse the leader: that is no majority"
+            f"{len(endorsed)} of {len(voters)} voters endorse the leader, which is not a majority"
         )
     if endorsed.isdisjoint(known):
-        raise RefusedError("nobody who is known to hold the job endorses the leader")
+        raise RefusedError("none of the job's known voters endorses the leader")
 
 
 # ---- choosing between two histories of a job ----

@@ -73,9 +73,11 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     memory_bytes: int = 0
     tags: tuple[str, ...] = ()
     replicas: int = 5
-    """The number of peers that store the job's log. In the worst measured rate of peers leaving, 3
-    % of groups of five long-running peers lose their majority within 24 hours. For groups of three
-    random peers, 60 % do.
+    """The number of peers that store the job's log (the record of its calls, results and output).
+
+    The default is based on the worst measured rate at which peers leave. At that rate, a group of
+    five long-running peers has a 3 % chance of losing its majority within 24 hours. For three
+    random peers, the chance is 60 %.
     """
     strict: bool = False
     """True if the job must wait for a majority of the peers that store its log, rather than
@@ -146,10 +148,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
         """Decode a spec that the first release, 19180a6, signed. Return None for any other data.
 
-        That release had an unused text option where `JobOptions.alone_after_s` is. Apart from that,
-        its fields are a prefix of the current ones. Release 871222d cannot read such a spec, so the
-        result needs the feature `FORMAT_1`. `codec.decode` calls this method when normal decoding
-        fails.
+        That release had an unused text option in the position of `JobOptions.alone_after_s`.
+        Otherwise its fields are the same as the first fields of `JobSpec`. Release 871222d
+        cannot read such a spec, so the result lists the feature `FORMAT_1` in its `needs`.
+        `codec.decode` calls this method when normal decoding fails.
         """
         try:
             fields = codec.decode(payload, list[Any])
@@ -212,9 +214,9 @@ def open_spec(
     if certificate.key != spec.submitter:
         raise RefusedError("the job is not signed by its submitter")
     if certificate.owner != spec.owner:
-        raise RefusedError("the job names an owner its submitter does not belong to")
+        raise RefusedError("the job names an owner other than its submitter's owner")
     if not certificate.roles & Role.SUBMIT:
-        raise RefusedError("its submitter may not submit")
+        raise RefusedError("the job's submitter may not submit jobs")
     verify(spec.submitter, SPEC_DOMAIN, signed.payload, signed.signature)
     return job_id(signed.payload), spec
 

@@ -1,15 +1,15 @@
 """Defines the format of long lists of a job's output files.
 
-A job's outcome is a single entry of its replicated log, with room for about 10,000 file names. A
-longer list is cut into pages, and each page is stored as a blob (a file named by its hash).
-`Outcome.files` then holds placeholder entries, called stand-ins, instead of the files. There is one
-stand-in for each page, and one for each blob that holds the files' contents.
+A job's outcome (the record of how it ended) is a single entry of its replicated log, with room for
+about 10,000 file names. A longer list is cut into pages, and each page is stored as a blob (a file
+named by its hash). `Outcome.files` then holds placeholder entries, called stand-ins, instead of the
+files. There is one stand-in for each page, and one for each blob that holds the files' contents.
 
 Stand-ins are ordinary `OutputFile` entries, not a new field, for the sake of peers that predate
 this format. Such a peer drops unknown fields when it stores an outcome, but it keeps every blob
-that `Outcome.files` names. Newer machines can therefore still fetch all files from it. An old
-command cannot fetch them, because the name of a stand-in is an absolute path. The command fails and
-prints that name, which is worded as advice to upgrade.
+that `Outcome.files` names. Newer machines can therefore still fetch all files from that peer. The
+`grid` command of an older release cannot fetch the files, because it rejects a stand-in's name as
+an absolute path. Its error message includes that name, so the name is worded as advice to upgrade.
 
 A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is not a
 page. Peers never read pages; only the command that fetches the files does.

@@ -12,8 +12,8 @@ or refuses the connection.
 - The initiator verifies the responder's membership before it reveals its own identity.
 - The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
   valid tag, the responder does no expensive work and reveals only its protocol version.
-- The responder's hello must not amplify traffic. If it is longer than the initiator's first
-  message, the responder first asks the initiator to send padding.
+- An attacker must not get more bytes back than it sent. If the responder's hello is longer than the
+  initiator's first message, the responder first asks the initiator to send padding.
 - A handshake has a deadline. If it fails, the stream is closed and a `HandshakeError` is raised.
 - A record's length prefix is authenticated, so an attacker cannot split or merge records.
 - Records may exceed the 65,535 bytes that the Noise specification allows, since that limit is meant
@@ -103,7 +103,9 @@ class _Input:
             with trio.fail_after(patience_s):
                 data = await self._stream.receive_some(most)
         except trio.TooSlowError:
-            raise ChannelClosed(f"no sign of life for {patience_s:g} s") from None
+            raise ChannelClosed(
+                f"no sign of life from the other end for {patience_s:g} s"
+            ) from None
         except _LOST as error:
             raise ChannelClosed("connection lost") from error
         if not data:
@@ -148,7 +150,8 @@ class SecureChannel:
         for record in records:
             if len(record) > RECORD_BYTES_MAX:
                 raise ValueError(
-                    f"a record of {len(record)} bytes: at most {RECORD_BYTES_MAX} are allowed"
+                    f"the record has {len(record)} bytes, "
+                    f"but at most {RECORD_BYTES_MAX} are allowed"
                 )
             size = len(record) + TAG_BYTES
             prefix, rest = rest[: _LENGTH.size], rest[_LENGTH.size :]
@@ -223,10 +226,11 @@ async def initiate(
             credentials.check_member(hello)
             if expected is not None and hello.id != expected:
                 raise WrongPeer(
-                    f"another peer answers there: {hello.id.hex()[:10]}, not {expected.hex()[:10]}"
+                    f"another peer answers at that address: {hello.id.hex()[:10]} "
+                    f"instead of {expected.hex()[:10]}"
                 )
             if hello.signature == credentials.signature:
-                raise WrongPeer("this address is our own")
+                raise WrongPeer("that address is this peer's own")
             authenticated(hello)
             await stream.send_all(_framed(noise.write_message(credentials.hello(purpose, invite))))
         with _deadline(verdict_s):
@@ -308,7 +312,7 @@ async def _read_preamble(
     """
     magic, theirs = _PREAMBLE.unpack(await source.exactly(_PREAMBLE.size))
     if magic != MAGIC:
-        raise NotAPeer("what is there does not speak the grid's protocol")
+        raise NotAPeer("the other end does not speak the grid's protocol")
     if theirs != PROTOCOL_VERSION:
         if answer:
             await stream.send_all(_preamble())
@@ -317,8 +321,8 @@ async def _read_preamble(
 
 
 async def _drain(stream: HalfCloseableStream) -> None:
-    """Wait for the other side to close. Closing first could cause a reset that discards our
-    data.
+    """Wait for the other side to close. If we closed first, a TCP reset could discard the data that
+    the other side has not read yet.
     """
     with trio.move_on_after(DRAIN_S):
         await stream.send_eof()

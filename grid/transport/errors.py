@@ -31,7 +31,7 @@ class VersionMismatch(HandshakeError):
     def __init__(self, theirs: int, ours: int) -> None:
         side = "there" if theirs < ours else "here"
         super().__init__(
-            f"the peer speaks protocol version {theirs}, this one version {ours}: "
+            f"the peer speaks protocol version {theirs}, but this machine speaks version {ours}: "
             f"update peergrid {side}"
         )
         self.theirs = theirs

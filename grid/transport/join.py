@@ -130,7 +130,7 @@ def _accept(
         verify_chain(invite.grid, verdict.chain, now_s, roster.amendments)
         membership = Membership(invite.grid, identity, verdict.chain, roster.amendments)
     except (MembershipError, CodecError) as error:
-        raise Refused(Code.REFUSED, f"it gave a certificate that does not hold: {error}") from error
+        raise Refused(Code.REFUSED, f"the peer issued an invalid certificate: {error}") from error
     others = [
         found
         for found in map(parse_address, verdict.addresses)
@@ -147,8 +147,9 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
     """
     places = ", ".join(format_address(address) for address, _ in errors)
     if any(isinstance(error, VersionMismatch) for _, error in errors):
-        # An invite from a member of an incompatible release is unknown to the compatible members.
-        # Their refusals would hide the real cause, which is the version mismatch.
+        # If the inviter runs an incompatible release, the members that we can talk to have never
+        # heard of its invite. Their refusals would hide the real cause, which is the version
+        # mismatch.
         errors = [
             (address, error)
             for address, error in errors
@@ -175,10 +176,11 @@ def _explain(errors: list[tuple[Address, Exception]]) -> JoinError:
                     runs = f"the machine at {format_address(address)} runs {age} peergrid"
                     return JoinError(code, f"{runs}; {error}, then join again")
                 return JoinError(
-                    code, f"the peer at {format_address(address)} does not let us in: {error}"
+                    code,
+                    f"the peer at {format_address(address)} did not admit this machine: {error}",
                 )
     return JoinError(
         "unreachable",
         f"no peer of the grid answers at {places}: "
-        "check that it runs and that its port can be reached",
+        "check that a peer is running there and that its port can be reached",
     )

@@ -19,8 +19,9 @@ HANDSHAKE_S: Final = 5.0
 """The timeout for a handshake, which normally takes two round trips."""
 DRAIN_S: Final = 1.0
 DRAIN_READS_MAX: Final = 4
-"""After a version mismatch, we read at most this often and for `DRAIN_S` before closing. Closing at
-once could reset the connection before the other side has read our version.
+"""After a version mismatch, we wait for the other side to close, for at most this many reads and at
+most `DRAIN_S`. Closing at once could reset the connection before the other side has read our
+version.
 """
 ADMIT_S: Final = 15.0
 """The time that a joining machine waits for its certificate. The member that admits it may first
@@ -38,7 +39,7 @@ RECORD_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 1024
 as many calls to the cipher.
 """
 WRITE_BYTES_TARGET: Final = 64 << 10
-"""Small frames are combined into one write until they reach this size."""
+"""Small messages are combined into one write to the socket until they reach this size."""
 REKEY_RECORDS: Final = 1 << 16
 """The number of records after which the key changes. One AES-GCM key then encrypts at most about 68
 GiB, well below the safe limit of 2**38 bytes.
@@ -55,9 +56,9 @@ missing.
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
-"""The time that a connected peer has to prove that it is alive when another process connects with
-the same key. A peer that restarts after a power cut is delayed this long if its old connection
-still looks open.
+"""If a second process connects with the key of a connected peer, the first has this long to prove
+that it is alive. A peer that restarts after a power cut is therefore delayed this long if its old
+connection still looks open.
 """
 IDLE_S: Final = 300.0
 """A connection that has carried only pings for this long is closed, unless one side has asked to
@@ -90,8 +91,9 @@ replaces the longest idle one, or is refused if none is idle.
 HALF_OPEN_MAX: Final = 512
 """The most incoming handshakes in progress.
 
-At the limit, the oldest handshake of the host that has the most is aborted. A handshake takes only
-milliseconds, but all peers that learn of a new job connect to its leader at nearly the same time.
+At the limit, we pick the host with the most handshakes and abort its oldest. A handshake takes only
+milliseconds, but the limit must be high, because all peers that learn of a new job connect to the
+peer that runs it at nearly the same time.
 """
 HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
 """The rate per second and the burst size for one host's handshakes that do not prove membership. At
@@ -106,15 +108,15 @@ OPENING_BYTES: Final = 1_200
 this size allows an answer with a few certificates.
 """
 JOINS_MAX: Final = 128
-"""The most machines that are being admitted concurrently. It is far above the number that may wait
-for the lookup of an unknown invite, so those cannot block the others.
+"""The most machines that are being admitted concurrently. Far fewer machines may wait while their
+unknown invites are looked up, so those machines cannot block the ones with known invites.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25
 """A joining machine retries an overloaded peer after this pause, for up to `JOIN_AGAIN_S`."""
 BLOB_LINKS_MAX: Final = 4
-"""The most blob connections with one peer: one opened by each side, and two from before a
-restart.
+"""The most blob connections with one peer. Each side opens one, and two more may be left over from
+before a restart.
 """
 ADDRESSES_KNOWN_MAX: Final = 32
 """The most disconnected peers whose addresses are remembered. The least recently used are dropped,
@@ -130,8 +132,8 @@ doubled for each failure, with random jitter.
 """
 
 BLOB_CHUNK_BYTES: Final = 1 << 20
-"""The most bytes of a blob in one request. It fits one record and equals the blob store's unit of
-verification, a BLAKE3 chunk group.
+"""The most bytes of a blob in one request. This amount fits into one encrypted record, and it is
+the unit in which the blob store verifies data (a BLAKE3 chunk group).
 """
 BLOB_READS_MAX: Final = 16
 """The most blob requests in flight to one peer. Their answers take up to 16 MiB of memory."""

@@ -55,9 +55,7 @@ class CipherState:
 
     def _nonce(self) -> bytes:
         if self.n >= NONCE_MAX:
-            raise NoiseError(
-                "this key has encrypted all the messages it may: open a new connection"
-            )
+            raise NoiseError("this key has reached its limit of messages: open a new connection")
         return _NONCE.pack(self.n)
 
     def encrypt(self, ad: Buffer, plaintext: Buffer) -> bytes:
@@ -180,7 +178,7 @@ class HandshakeState:
         if len(message) > MESSAGE_BYTES_MAX:
             self._dead = True
             raise NoiseError(
-                f"a handshake message of {len(message)} bytes: "
+                f"the handshake message has {len(message)} bytes, but "
                 f"at most {MESSAGE_BYTES_MAX} are allowed"
             )
         self._next += 1

@@ -1,12 +1,12 @@
 """Limits the rate of incoming handshakes, so that a flood of connections cannot use up the CPU.
 
-Handshakes over the limit wait in line instead of being refused. A joining machine cannot be
-distinguished from an attacker at the same address, and an attacker that retried in a loop would
-take every free slot.
+Handshakes over the limit wait in line instead of being refused. If they were refused, an attacker
+that retried in a loop would use up the whole allowance. A joining machine at the same address
+cannot be distinguished from the attacker, and would never get through.
 
 A source is an IPv4 address or an IPv6 /64 prefix. Sources are served in turn, and the connections
-from one source are served in order of arrival. A handshake that proves membership of the grid is
-refunded, so members do not use up the limit.
+from one source are served in order of arrival. If a handshake proves membership of the grid, it is
+not counted against the limit.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ class Dial:
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.authenticated = False
-        """True once the other side has proven its identity. It will then receive our own proof,
-        unless the connection breaks.
+        """True once the other side has proven its identity. This side then sends its own proof of
+        identity, unless the connection breaks first.
         """
         self.done = trio.Event()
         self.error = ""
@@ -57,8 +57,8 @@ class Remote:
         ours.
         """
         self.retry_at = 0.0
-        """The trio time before which the control link is not redialled, except by
-        `Mesh.connect`.
+        """The time, on trio's clock, before which no new attempt is made to open the control link.
+        Only `Mesh.connect` ignores this time.
         """
         self.blobs: Link | None = None
         self.blob_links: deque[Link] = deque()

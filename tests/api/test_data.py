@@ -303,7 +303,7 @@ def test_output_makes_parents_and_stays_inside(
     assert path == tmp_path / "output/a/b.txt"
     path.write_text("x")
     for wrong in ("", ".", "/etc/passwd", "../x", "a/../../x", "a\0b"):
-        with pytest.raises(ValueError, match="no name for an output"):
+        with pytest.raises(ValueError, match="not a valid name for an output"):
             grid.output(wrong)
     (tmp_path / "output/link").symlink_to("/tmp")
     with pytest.raises(ValueError, match="leads out"):

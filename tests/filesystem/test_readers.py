@@ -48,6 +48,6 @@ def test_a_script_is_told_once_that_its_listing_may_lack_files(
         "grid.api.remote_files.fs_link.ask", lambda *_: ([("d/a", 1, "0" * 64)], "", True)
     )
     listing = grid.files if how == "files" else getattr(GridFileSystem(), how)
-    with pytest.warns(UserWarning, match="are away") as told:
+    with pytest.warns(UserWarning, match="are unreachable") as told:
         assert len(listing("grid://d")) == len(listing("grid://d")) == 1
     assert len(told) == 1

@@ -366,7 +366,7 @@ def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:
     }
     assert sorted(note.split("corpus/")[1] for note in two.notes) == [
         "broken: not a regular file",
-        "loop: the link leads back up",
+        "loop: the link leads back to a parent folder",
         "pipe: not a regular file",
     ]
 

@@ -115,7 +115,7 @@ def test_leader_of_a_branch_is_believed() -> None:
 
 
 def test_minority_elects_nobody() -> None:
-    with pytest.raises(RefusedError, match="no majority"):
+    with pytest.raises(RefusedError, match="not a majority"):
         check_announcement(led_by(REPLICAS[0], proof(REPLICAS[0], REPLICAS, 2)), HELD)
 
 
@@ -136,14 +136,14 @@ def test_news_of_an_elected_leader_are_signed_by_it() -> None:
 
 
 def test_strangers_that_elect_each_other_are_refused() -> None:
-    with pytest.raises(RefusedError, match="nobody who is known"):
+    with pytest.raises(RefusedError, match="known voters"):
         check_announcement(led_by(NEWCOMERS[0], proof(NEWCOMERS[0], NEWCOMERS[:3], 2)), HELD)
 
 
 def test_replicas_of_an_accepted_leader_proof_vouch_for_later_ones() -> None:
     known = proof(NEWCOMERS[0], NEWCOMERS[:3], 2)
     check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[1].id])
-    with pytest.raises(RefusedError, match="nobody who is known"):
+    with pytest.raises(RefusedError, match="known voters"):
         # it is named, but said nothing
         check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[2].id])
 

@@ -49,7 +49,7 @@ def test_majority_endorses() -> None:
 
 def test_half_is_no_majority() -> None:
     for endorsers, voters in ((2, 5), (2, 4), (1, 2), (0, 1)):
-        with pytest.raises(RefusedError, match="no majority"):
+        with pytest.raises(RefusedError, match="not a majority"):
             check(proof(endorsers, voters), (LEADER.id,))
 
 
@@ -62,7 +62,7 @@ def test_one_voter_signs_often() -> None:
 def test_strangers_endorse() -> None:
     shown = proof(2)
     stranger = endorse(JOB, b"", EPOCH, LEADER.id, Identity(b"s" * 32))
-    with pytest.raises(RefusedError, match="nobody"):
+    with pytest.raises(RefusedError, match="not among the voters"):
         check(LeaderProof(shown.voters, (*shown.endorsements, stranger)))
 
 
@@ -87,7 +87,7 @@ def test_signature_of_another_purpose() -> None:
 
 def test_leader_is_no_voter() -> None:
     shown = proof(5)
-    with pytest.raises(RefusedError, match="no voter"):
+    with pytest.raises(RefusedError, match="not a voter"):
         check(LeaderProof(shown.voters[1:], shown.endorsements[1:]))
 
 

@@ -174,7 +174,7 @@ async def test_dialler_wants_another_peer(grid: Grid) -> None:
 async def test_own_address(grid: Grid) -> None:
     one, _ = await meet(grid.credentials(1), grid.credentials(1))
     assert isinstance(one, WrongPeer)
-    assert "our own" in str(one)
+    assert "this peer's own" in str(one)
 
 
 async def test_someone_elses_certificate(grid: Grid) -> None:

@@ -179,7 +179,7 @@ async def test_false_certificate_is_not_believed(clock: Any, world: World, grid:
     async with peers(world, grid, 1) as (one,):
         for chain in ((), grid.member(5).chain, Grid(root=2000).member(77).chain):
             one.handler.admitter = lambda invite, key, chain=chain: chain
-            with pytest.raises(JoinError, match="does not hold"):
+            with pytest.raises(JoinError, match="invalid certificate"):
                 await join(world.network("new"), invite_to(grid, one.address), JOINER, NOW_S)
 
 

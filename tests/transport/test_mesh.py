@@ -228,7 +228,7 @@ async def test_nobody_there(clock: Any, world: World, grid: Grid) -> None:
 async def test_another_peer_answers(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 3) as (one, two, three):
         one.known[three.id] = [two.address]
-        with pytest.raises(PeerUnreachable, match="another peer answers there"):
+        with pytest.raises(PeerUnreachable, match="another peer answers at that address"):
             await one.mesh.connect(three.id)
         await one.mesh.connect(three.id, [two.address, three.address])  # the next address does
         assert one.mesh.connected() == [three.id]
@@ -601,7 +601,7 @@ async def test_why_an_address_leads_nowhere(clock: Any, world: World, grid: Grid
         for number, (address, why) in enumerate(
             (
                 (free, "no host|refused|failed"),
-                (one.address, "another peer|our own"),
+                (one.address, "another peer|this peer's own"),
                 (foreign.address, "another grid"),
             )
         ):

@@ -49,8 +49,8 @@ from grid.api.errors import GridError
 from grid.api.pickling.definitions import SCALARS, same_objects
 
 NAME: Final = "watched"
-"""The key under which the result of `watched` is stored in the process state that is sent with a
-function.
+"""The key of the entry that `watched` adds to the process state. The process state holds the
+caller's settings, and is sent to workers with each function.
 """
 ARGUMENT: Final = "its argument"
 """A special entry in the list of watched names that stands for the task's arguments. The text
@@ -122,8 +122,8 @@ def watched(
         _notified.add(name)
         drawn = ", ".join(sorted(set(map(plain, generators))))
         print(
-            f"grid: {name} draws from {drawn}: "
-            "each task has random numbers of its own, not those of a loop",
+            f"grid: {name} draws from {drawn}, which is reseeded for each task, "
+            "so the random numbers differ from those of a plain loop",
             file=sys.stderr,
         )
     return {NAME: (names, generators)} if names or generators else {}
@@ -434,14 +434,15 @@ class Guard:
         what = name if name in (ARGUMENT, OBJECT) else repr(plain(name))
         if advanced:
             raise GridError(
-                f"{self._name} takes items from {what}, of which each process has a copy, "
-                "so several tasks would get the same ones: pass them to the tasks, "
-                f"as in grid.map({self._name}, items, {plain(name)}), or begin one in each task"
+                f"{self._name} takes items from {what}, but each process has its own copy of it, "
+                "so several tasks would get the same items: pass the items to the tasks, "
+                f"as in grid.map({self._name}, items, {plain(name)}), "
+                "or create a new iterator in each task"
             )
         raise GridError(
             f"{self._name} changes {what}, which the script reads later. "
-            "It works in a process of its own, so the script would not see the change: "
-            "return what belongs there, and put it there in the script"
+            "The function runs in a separate process, so the script would not see the change: "
+            "return the new value from the function, and store it in the script"
         )
 
 
@@ -487,8 +488,8 @@ def _caches_of(kind: type) -> set[str] | None:
 def _parts(contents: list[Any]) -> list[Any]:
     """Return the direct items of the collections in `contents`.
 
-    This is cheap enough for every task, since it takes far less time than unpickling the arguments
-    did.
+    This is cheap enough to do for every task, because it takes far less time than unpickling the
+    task's arguments.
     """
     found: list[Any] = []
     for part in contents:

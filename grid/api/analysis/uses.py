@@ -2,7 +2,7 @@
 
 `lost_updates.py` uses this to learn which of the script's data a task (a call in a worker process)
 could modify. It runs the search both in the script's process and in the worker, and identifies
-variables by the names that are assigned here.
+variables by their keys in `Uses.variables`.
 
 The search starts at the function and follows its globals, its closure variables and the methods
 that its code mentions. It enters only the user's own code, never a library. Names are matched
@@ -41,14 +41,17 @@ class Uses(NamedTuple):
     codes: list[types.CodeType]
     """The code objects of the user's functions that a call may run."""
     variables: Variables
-    """A getter for each global, closure variable and attribute that those functions can reach.
+    """A getter for each global, closure variable and attribute that the functions in `codes` can
+    reach.
 
     A variable is listed under its name, and an attribute under `.name`. If a second object has an
-    attribute of the same name, that one is listed as `.name'`. A global of an imported user module
-    is listed as both `name` and `.name`, because code can read it in either way.
+    attribute of the same name, the second attribute is listed as `.name'`. A global of an imported
+    user module is listed as both `name` and `.name`, because code can read it in either way.
     """
     bound: set[str]
-    """The names of the globals, closure variables and attributes that those functions assign to."""
+    """The names of the globals, closure variables and attributes that the functions in `codes`
+    assign to.
+    """
     owners: list[Any]
     """The user's objects, classes and functions whose attributes are listed in `variables`."""
 

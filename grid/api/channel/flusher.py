@@ -1,9 +1,9 @@
-"""The background thread that sends buffered calls to the peer.
+"""The background thread that sends a script's buffered calls to the peer (the grid's daemon).
 
 A stage holds the calls of one `map`, or the submitted calls of one function. It buffers calls for a
-moment, so that many calls can share one message. The script may then make no further call for a
-long time. The stage therefore registers with the session's `Flusher`, which calls the stage's
-`flush` method about `FLUSH_S` later.
+moment, so that many calls can share one message. If the script makes no further call, nothing would
+send the buffered calls. The stage therefore registers with the `Flusher` of its session (the
+process's connection to the peer), which calls the stage's `flush` method about `FLUSH_S` later.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Flusher:
     def __init__(self, start_thread: StartThread) -> None:
         self._start_thread = start_thread
         self._lock = threading.RLock()
-        # Unlike an Event, a SimpleQueue may be used in a finalizer.
+        # Finalizers may call `soon`, so we use a SimpleQueue. Unlike an Event, it is reentrant.
         self._wake: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._awake = False
         self._started = False

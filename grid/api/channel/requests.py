@@ -5,8 +5,9 @@ blob (a file named by the hash of its content), to open an input file, or to cou
 Large data is not sent over the socket. It is written to a file in the spool folder, which both
 processes can access, and the request names that file.
 
-Each session has one `Requests` object. Modules that the session itself imports can't import the
-session in turn, so they get that object from `current()` in this module.
+A session is a process's connection to its peer, and each session has one `Requests` object. Modules
+that the session's own module imports can't import the session in turn, so they get that object from
+`current()` in this module.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ class Requests:
         self._replies: dict[int, wire.Reply | None] = {}
         self._changed = threading.Condition()
         self._error: GridError | None = None
-        # A restarted sandbox reuses process ids, so the counter for file names starts at random.
+        # A restarted sandbox reuses process ids. To avoid the names of older spool files, the
+        # counter in those names starts at a random value.
         self._spooled = int.from_bytes(os.urandom(5))
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:

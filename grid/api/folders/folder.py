@@ -9,8 +9,9 @@ The approach. The files that were submitted with the job form the base snapshot.
 the job starts with its own copy of that snapshot. Changes to files then follow the calls and their
 results:
 
-1. When a process makes a call, it stores its recent changes as a layer, which is a blob with a list
-   of changes (`layers.py`). The call names all of the caller's layers so far.
+1. When a process makes a call, it stores its recent changes as a layer. A layer is a blob (a file
+   that the grid stores under its hash) with a list of changes (`layers.py`). The call names all of
+   the caller's layers so far.
 2. Before a worker runs the call's tasks, it applies these layers to its copy (`Folder.enter`).
 3. After a task, the worker collects the task's changes and undoes them (`Folder.take`). The changes
    are sent with the task's result, so they are discarded if the result is.
@@ -93,7 +94,7 @@ class Folder:
         """The caller's layers that are currently applied on top of the base snapshot."""
         self._layered: dict[str, list[Change]] = {}
         """The changes in the applied layers, by name. Each change describes the whole file, so only
-        the last one in a list is in effect.
+        the last change in a list is in effect.
         """
         self._layer_names: list[list[str]] = []
         """The names that each applied layer changes. They are needed to undo the layer."""
@@ -159,7 +160,8 @@ class Folder:
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         opens.complete()
         held = open_inodes(self.copy.root)
-        # Without inotify, only Python's own record shows which files were read before a write.
+        # Without inotify, the kernel doesn't report which files were read before they were written,
+        # so use the record that `opens` keeps of the files that Python code opened.
         if not self.copy.watch.active:
             events = events | {
                 name: watcher.READ_FIRST
@@ -244,7 +246,7 @@ class Folder:
             return change
         before, data = memoryview(changes.read(path)), memoryview(change.data)
         # A file that was opened with "a+" is classified as an EDIT, because the task may have
-        # emptied it. It counts as appended to if its old contents are intact.
+        # emptied it. If the old contents are intact, the change is really an append.
         appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
         if (
             (appended or not sure)
@@ -261,7 +263,8 @@ class Folder:
         names = sorted(names)
         for name in reversed(names):
             is_folder = name in self._base and self._base[name].is_folder
-            # If a link has replaced a parent folder, the path leads to an unrelated file.
+            # If a link has replaced a parent folder, the path leads to an unrelated file, which
+            # must not be removed.
             if not is_folder and not changes.is_behind_link(self.copy.root, name):
                 changes.remove(self.copy.path(name))
         for name in names:
@@ -324,7 +327,8 @@ class Folder:
             self._apply_layer(Ref[list[Change]](*layer[:2]).get())
             self._layers = *self._layers, layer
         self._layers = layers
-        # A layer may have removed the folder that contained an open file.
+        # A layer may have removed the folder that contained a file which a task left open, so read
+        # the state of those files again.
         for name in self._left_open:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
@@ -442,9 +446,9 @@ def _classify(path: str, state: State, old: State | None, read: bool) -> tuple[i
     """Return the kind of change that a task made to a file, and the offset of the bytes to send.
 
     `state` and `old` are the file's states after and before the task. `read` means that the task
-    read the file before writing it, so the new contents may depend on the old ones. The flags with
-    which the task opened the file decide if they are known. Otherwise the kind is inferred from the
-    inode and the file's format.
+    read the file before writing it, so the new contents may depend on the old contents. If we know
+    the flags with which the task opened the file, those flags determine the kind. Otherwise the
+    kind is inferred from the inode and the file's format.
     """
     first, together = opens.opened.get(path, (0, 0))
     if (
@@ -508,13 +512,16 @@ def report_removed(beside: str) -> None:
         more = f" and {unlisted} more" if unlisted > 0 else ""
         shown = ", ".join(names[:REMOVED_SHOWN_MAX])
         print(
-            f"grid: the script removed {shown}{more}: a job removes nothing where it was submitted",
+            f"grid: the script removed {shown}{more}, but only from the job's copy: "
+            "a job never removes files from the folder that it was submitted from",
             file=sys.stderr,
         )
 
 
 def _after_truncate(call: patches.Call) -> None:
-    """Open and close a truncated file, because the script's watch notices a write only on close."""
+    """Open and close a file that was truncated. In the script's process, the folder's watcher
+    notices a write only when the file is closed, so it would otherwise miss the truncation.
+    """
     if call.error is None and (path := call.path()):
         os.close(os.open(path, os.O_WRONLY))
 

@@ -1,13 +1,13 @@
 """Raises an error when a job looks for a file that the user has but didn't send with the job.
 
 Opening such a file fails anyway. But `os.path.exists`, `os.listdir` and `glob` would simply report
-that nothing is there, and the job would finish with a wrong result. The submitter therefore sends a
-list of the names that were left out, and this module patches those functions to check the list. The
-rules are:
+that nothing is there, and the job would finish with a wrong result. The machine that submits the
+job therefore sends a list of the names that were left out, and this module patches those functions
+to check the list. The rules are:
 
-- Only lookups by the job's own code raise the error. Libraries probe for optional files, such as
-  settings, and the user doesn't miss those.
-- If the job itself has created a file under such a name, the lookup succeeds as usual.
+- Only lookups by the job's own code raise the error. Libraries often probe for optional files, such
+  as settings, and such a probe must not make the job fail.
+- If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Functions that look for a path only in order to create or remove it raise no error.
 
 Each process of a job calls `guard` at startup, which also installs this package's other patches.
@@ -124,7 +124,9 @@ class _Unsent:
         return found
 
     def _relative(self, where: str) -> str:
-        """Return an absolute path relative to the job's folder, or "" if it is outside that."""
+        """Make the absolute path `where` relative to the job's folder. Return "" if the path is
+        outside that folder.
+        """
         return (
             where.removeprefix(self._setup.code + "/")
             if where.startswith(self._setup.code + "/")
@@ -215,7 +217,9 @@ class _Unsent:
             )
 
     def _before_rmtree(self, call: patches.Call) -> None:
-        """Forget the unsent names in a folder that the job removes, since it expects them gone."""
+        """Forget the unsent names in a folder that the job removes, because the job then expects
+        those files to be missing.
+        """
         gone = self._relative(call.path()) + "/"
         self._names = {
             folder: [name for name in names if not f"{name}/".startswith(gone)]

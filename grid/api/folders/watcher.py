@@ -2,7 +2,7 @@
 
 The kernel reports every change, whether it is made by Python, a C library or a subprocess. Checking
 for pending events takes half a microsecond, so a worker can afford to check between tasks. The same
-watcher also covers the sandbox's /tmp and home, for `private.py`.
+watcher also covers the sandbox's /tmp and home folder, whose changes `private.py` collects.
 
 If inotify is unavailable or runs out of watches, the watcher always reports that anything may have
 changed. Its callers then scan the whole folder, which is slower but still correct.
@@ -75,7 +75,9 @@ class Watch:
 
     @property
     def active(self) -> bool:
-        """True while the kernel reports events. Otherwise nothing is known about single files."""
+        """True while the kernel reports events. If this is false, the watcher can't tell which
+        files have changed.
+        """
         return self._events.active
 
     def quiet(self) -> bool:

@@ -26,9 +26,9 @@ These files answer questions about objects and pickles:
 
 - `compare.py` decides whether two different pickles hold the same arguments.
 - `fingerprint.py` detects that an object was changed in place.
-- `module_origin.py` tells the user's own modules from installed modules.
+- `module_origin.py` distinguishes the user's own modules from installed modules.
 - `unsendable.py` explains to the user why a function can't be pickled.
 
 Stored pickles refer to functions and classes of this package by module and name. Moving or renaming
-one of those would make the stored pickles unreadable.
+such a function or class would make the stored pickles unreadable.
 """

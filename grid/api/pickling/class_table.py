@@ -40,13 +40,13 @@ class ClassTable:
         self.saw_instances = False
         """True if the previous value held more than built-in data. The next value could then
         contain an exception, so `pickle_value` skips the fastest pickler, which would lose parts of
-        it.
+        an exception.
         """
         self._capture: Callable[[type], Any] | None = None
         self._watched: list[tuple[type, Any]] = []
 
     def watch(self, capture: Callable[[type], Any]) -> None:
-        """Watch the classes that are added from here on for changes.
+        """Start to detect changes in the classes that are added to the table after this call.
 
         `capture` takes a class and returns a snapshot of it that has a `changed(class_)` method.
         """

@@ -4,8 +4,8 @@ A task runs in a worker process, and its exception is raised again in the user's
 pickle would drop the exception's traceback, cause and context. This module preserves them, together
 with the exception's attributes and notes.
 
-- Loading does not call the exception's constructor, because many constructors take other arguments
-  than those stored in `args`. If a class defines its own pickling, that is used instead.
+- Loading does not call the exception's constructor, because many constructors don't accept the
+  values in `args`. If a class defines its own pickling method, that method is used instead.
 - Frames can't be pickled, so a traceback is sent as a list of source positions, without the frames
   of the grid's own code. The receiver creates a dummy frame for each position.
 - An attribute that can't be pickled, or is too large, is replaced with a `LeftBehind` object that
@@ -40,8 +40,8 @@ TEXT_MAX = 10_000
 """The maximum number of characters that `LeftBehind` keeps of a value's `repr`."""
 _OWN_CODE = sys.modules["grid"].__path__[0] + os.sep
 _HEAP_TYPE = 1 << 9
-"""The bit of `type.__flags__` that marks a class created at run time, unlike the built-in
-exceptions.
+"""The bit of `type.__flags__` that marks a class which was created at run time. Built-in exceptions
+don't have this bit.
 """
 _DESCRIPTORS = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
@@ -324,8 +324,8 @@ def _ended() -> Generator[None, None, None]:
 _throwing = _ended()
 _throwing.close()
 throw = _throwing.throw
-"""A function that raises an exception unchanged. It is the `throw` method of a closed generator. A
-`raise` statement would overwrite the exception's `__context__`.
+"""A function that raises an exception unchanged. We need it because a `raise` statement would
+overwrite the exception's `__context__`, whereas the `throw` method of a closed generator doesn't.
 """
 
 

@@ -14,8 +14,9 @@ solves the problem in two ways.
    string that contains the folder with a call that rebuilds the string at load time.
 
 The second method also hides the values that the user passed with `--env`, which are called sealed
-values here. Pickles are stored in the job's log. Without this step, `TOKEN = os.environ["TOKEN"]`
-at the top of a script would put the token into the log.
+values here. Pickles are stored in the job's log, the record of its calls and results that several
+machines keep. Without this step, `TOKEN = os.environ["TOKEN"]` at the top of a script would put the
+token into the log.
 """
 
 from __future__ import annotations
@@ -130,7 +131,7 @@ _code = ""
 _code_bytes = b""
 SEALED_CHARS_MIN = 8
 """The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
-occur by chance in many pickles, and each of those would have to be parsed.
+occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
 """
 _sealed: list[str] = []
 _sealed_bytes: list[bytes] = []
@@ -205,7 +206,8 @@ def _rewrite_strings(data: bytes) -> bytes:
     for (operation, argument, start), end in zip(operations, [*ends, len(data)], strict=True):
         if operation.name in _STRING_OPCODES:
             parts.append(_string_opcodes(str(argument)))
-        # Frames are optional, and their lengths would be wrong after the rewrite, so we drop them.
+        # A pickle's FRAME opcodes are optional, and their lengths would be wrong after the rewrite,
+        # so we drop them.
         elif operation.name != "FRAME":
             parts.append(data[start:end])
     return b"".join(parts)

@@ -31,8 +31,8 @@ from grid.ipc import file_requests
 from grid.ipc.patterns import has_magic, matcher, split
 
 BATCH_FILES: Final = 400
-"""The largest number of files in one request. Even with the longest paths, that many fit into one
-entry of the catalogue's log.
+"""The largest number of files in one request. Each request becomes one entry of the catalogue's
+replicated log, and this many files fit into an entry even if they have the longest allowed paths.
 """
 BATCH_BYTES: Final = 128 << 20
 """The size at which `put` ends a batch of files. A gigabit link transfers this in about a
@@ -40,11 +40,11 @@ second.
 """
 LISTING_TRIES: Final = 8
 """The number of attempts at a listing. A long listing takes several requests, and must start again
-if the catalogue's leader changes between them.
+if another machine takes over the catalogue between two of them.
 """
 STALE: Final = (
-    "Most of the machines that keep the names in grid:// are away. "
-    "What they have changed meanwhile is not known here"
+    "Most of the machines that keep the list of files in grid:// are unreachable. "
+    "Their recent changes may be missing"
 )
 
 
@@ -198,7 +198,8 @@ def open(path: str, mode: str = "rb") -> IO[bytes]:
     """Open a file with the mode "rb", "wb" or "xb". Raises ValueError for any other."""
     if mode not in ("rb", "wb", "xb"):
         raise ValueError(
-            f"files in grid:// are written whole: open them with 'rb', 'wb' or 'xb', not {mode!r}"
+            "files in grid:// can only be written as a whole: "
+            f"open them with 'rb', 'wb' or 'xb', not {mode!r}"
         )
     return stat(path).open() if mode == "rb" else Upload(path, overwrite=mode == "wb")
 
@@ -214,7 +215,8 @@ class Upload(io.BufferedWriter):
         self.path, self.autocommit, self._overwrite = normal(path), autocommit, overwrite
         self._handling = sys.exception()
         self._staged = link.staging_path()
-        # Open by descriptor, because pandas would write directly to the path in a `name` attribute.
+        # Open by descriptor, so that the file's `name` attribute is not a path. Otherwise pandas
+        # would bypass this object and write directly to that path.
         super().__init__(
             io.FileIO(os.open(self._staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
         )
@@ -225,8 +227,9 @@ class Upload(io.BufferedWriter):
         """
         if self.closed:
             return
-        # A wrapper such as TextIOWrapper just calls `close` when an exception ends its `with`
-        # block. We therefore check for an exception that was raised since the file was opened.
+        # A file must be discarded if an exception ends its `with` block, but a wrapper such as
+        # TextIOWrapper just calls `close` in that case. We therefore check for an exception that
+        # was raised since the file was opened.
         raised = sys.exception()
         failed = (
             raised.code

@@ -23,7 +23,7 @@ ends, because printed lines may arrive after the results.
 
 
 class Callers:
-    """The contexts from which a session's stages were called."""
+    """The `contextvars` contexts from which this process's stages were called."""
 
     def __init__(self) -> None:
         self._contexts: dict[int, contextvars.Context] = {}

@@ -88,8 +88,8 @@ def current() -> Session:
             raise session.error
     if getattr(sys.modules.get("grid_bootstrap"), "started_by_task", False):
         raise RuntimeError(
-            "a process that a task started with multiprocessing runs the script's main part: "
-            'put that under if __name__ == "__main__":'
+            "a task started a multiprocessing child, which is running the script's top-level code: "
+            'put that code under if __name__ == "__main__":'
         )
     with starting:
         if _session is not None and _session.error is None:
@@ -144,7 +144,8 @@ def _after_fork() -> None:
         _forked = True
         _session.closing = False
         _session.error = GridError(
-            "this process was forked from one that uses the grid: call the grid from the first one"
+            "this process was forked from a process that uses the grid: "
+            "call the grid only from the parent process"
         )
 
 

@@ -23,8 +23,8 @@ from grid.api.folders import changes, folder
 from grid.api.folders.changes import Change, Key
 
 shown_live = False
-"""True after `grid.connect`, where `callers.py` shows the text as soon as it is printed. The copy
-that arrives with the result is then dropped.
+"""True after `grid.connect`. In that mode `callers.py` shows a task's text as soon as it is
+printed, so the copy that arrives with the task's result is dropped.
 """
 _kept: dict[Key, list[Any]] = {}
 
@@ -74,6 +74,7 @@ def _write(text: Any) -> None:
         out.flush()
         out.buffer.write(data)
         out.flush()
-    # The stream may belong to a notebook, be a StringIO, or copy its text to several places.
+    # Any other stream must be given text. It may belong to a notebook, be a StringIO, or copy its
+    # text to several places.
     else:
         out.write(str(data, getattr(out, "encoding", None) or "utf-8", "surrogateescape"))

@@ -4,7 +4,7 @@ A script may set an environment variable, configure logging or change an option 
 rely on such settings without naming them, but they run in other processes. The changed settings are
 therefore sent with each function, and a worker applies them before it runs the function.
 
-- `process.py` detects changed settings in a caller, and applies them in a worker.
+- `process.py` detects changed settings in the calling process, and applies them in a worker.
 - `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
 - `loggers.py` reads, sends and applies the configuration of `logging`.
 - `libraries.py` covers the options of numpy, matplotlib and pandas.

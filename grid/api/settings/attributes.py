@@ -1,12 +1,12 @@
-"""Sends tasks the script's assignments to installed modules, such as `Image.MAX_IMAGE_PIXELS = 0`.
+"""Makes tasks see what the script assigns to attributes of installed modules.
 
-A worker imports such a module with its defaults, so the script's values are sent with each
-function, as one of the settings in `process.py`.
+An example is `Image.MAX_IMAGE_PIXELS = 0`. A worker imports such a module with its defaults, so the
+script's values are sent with each function, as one of the settings in `process.py`.
 
-`modules.py` does the same for the job's own modules, by comparing each one with its state after the
-import. That approach fails for installed modules, for two reasons. They change their own attributes
-all the time (`mimetypes.inited`), and such changes must not reach other processes. Their options
-also often belong to nested objects (`torch.backends.cudnn.benchmark`).
+`modules.py` does the same for the job's own modules, by comparing each module with its state after
+the import. That approach fails for installed modules, for two reasons. They change their own
+attributes all the time (`mimetypes.inited`), and such changes must not reach other processes. Their
+options also often belong to nested objects (`torch.backends.cudnn.benchmark`).
 
 This module therefore parses the script to find the targets of all its attribute assignments and
 `setattr` calls. Only those attributes are read, and their values at run time are sent.
@@ -54,7 +54,9 @@ SIMPLE: Final = (
 change.
 """
 _originals: dict[Path, Any] = {}
-"""The value that each attribute had in this worker before it was set for a caller."""
+"""The value that each attribute had in this worker before the worker applied a calling process's
+value.
+"""
 
 
 class Target(NamedTuple):
@@ -187,7 +189,7 @@ def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
     return [
         (path, part)
         for path, part in value.items()
-        if can_send(part, f"tasks don't see what was assigned to {'.'.join(path)}, which")
+        if can_send(part, f"tasks don't see the value assigned to {'.'.join(path)}, because it")
     ]
 
 

@@ -1,17 +1,17 @@
-"""Sends tasks the script's changes to its own modules, such as `import config; config.rate = 3`.
+"""Makes tasks see the script's changes to its own modules, such as `config.rate = 3`.
 
 A worker imports a module from its file, so it would miss any change that the script made after the
-import. This module records the state of each module when its import ends. A caller sends the
-differences from that state with its functions (see `grid.api.session.process_state`), and a worker
-applies them. The rules are:
+import. This module records the state of each module when its import ends. A caller (the process
+that starts tasks) sends the differences from that state with its functions, and a worker applies
+them. See `grid.api.session.process_state`. The rules are:
 
 - Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
   `attributes.py` covers installed modules.
 - A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
   with its earlier pickle, up to a size of a few megabytes.
 - If the script has reloaded a module, the module's new source code is sent.
-- If a task imports a module later, the changes are applied at that import. They are undone for the
-  tasks of a caller that hasn't made them.
+- If a task imports a module later, the changes are applied at that import.
+- A worker undoes one caller's changes before it runs the tasks of another caller.
 
 `import grid` loads this file in order to observe imports, so this file must not import anything
 whose loading a script would notice.
@@ -112,8 +112,8 @@ class _Imported:
     def differences(self) -> dict[str, Any]:
         """Return the attributes that were added, rebound, mutated or deleted since the snapshot.
 
-        The small mutable values are compared together, so a change to one of them returns them all.
-        Submodules are left out, because importing a submodule adds it to its package.
+        The small mutable values are compared together, so if one has changed, all of them are
+        returned. Submodules are left out, because importing a submodule adds it to its package.
         """
         now = vars(self.holder)
         changed = set() if _dump(self.data) == self.pickled else set(map(id, self.data))
@@ -255,7 +255,9 @@ class Modules:
         try:
             return cloud_dumps((changes, sources))
         except Exception:
-            warning = "tasks see {}.{} as it was when its module was imported, for what it is now"
+            warning = (
+                "tasks see {}.{} as it was when its module was imported, because its new value"
+            )
             sent = {
                 at: value
                 for at, value in changes.items()
@@ -354,7 +356,8 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
             )
         ended(module)
 
-    # Python omits the import system's frames from tracebacks. This file name hides ours too.
+    # Python omits the import system's frames from tracebacks. Giving our function the import
+    # system's file name hides its frame too.
     exec_module.__code__ = exec_module.__code__.replace(
         co_filename="<frozen importlib._bootstrap_external>"
     )

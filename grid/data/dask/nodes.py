@@ -6,7 +6,8 @@ call that contained such a key would differ in every run, and its result could n
 
 `anonymize` therefore replaces keys with numbers, in the order in which the node's arguments mention
 them. For example, `add("x-3f9a", "y-c01d")` becomes `add(input 0, input 1)`. It also replaces large
-constants with placeholders, and the steps of Dask's disk shuffle with those in `shuffle.py`.
+constants with placeholders. Finally, it replaces the steps of Dask's disk shuffle with the grid's
+own steps from `shuffle.py`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ def function_name(node: Any) -> str:
     Comparing names lets us recognise Dask's functions without importing their modules.
     """
     function = getattr(node, "func", None)
-    # The storage formats of partd, Dask's on-disk store, are partial applications of a class.
+    # The storage formats of partd, Dask's on-disk store, are `functools.partial` objects that wrap
+    # a class. Use the name of that class.
     if type(function) is functools.partial and isinstance(function.func, type):
         function = function.func
     named = function if isinstance(getattr(function, "__qualname__", None), str) else type(function)

@@ -28,11 +28,13 @@ from grid.data.sql.table import Table, check_spelling
 TASK_BYTES = 32 << 20
 """The amount of input for one task, which takes about half a second to parse.
 
-It doesn't depend on the grid's size, so a script that is restarted after a failure makes the same
-tasks and can reuse their results.
+The amount doesn't depend on the grid's size. A script that is restarted after a failure therefore
+creates the same tasks, and can reuse their results.
 """
 FILE_BYTES_MIN = 128 << 10
-"""The size that a smaller file counts as, because opening a file costs as much as parsing this."""
+"""The minimum size that is assumed for a file when work is divided among tasks. Opening a file
+takes as long as parsing this many bytes.
+"""
 COMPRESSION_RATIO = 4
 """The factor by which a compressed file is assumed to expand."""
 
@@ -60,8 +62,8 @@ def to_table(
         Chunk(file, kind, {key: values[at] for key, values in partitions.items()})
         for at, file in enumerate(files)
     ]
-    # A small table keeps all its columns, so that an error can suggest the right name for a
-    # misspelt one.
+    # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
+    # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole)) > TASK_BYTES:
         columns, rows = text.columns(query), text.rows(query)
         whole = [chunk._replace(columns=columns, rows=rows) for chunk in whole]
@@ -77,7 +79,7 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     schema = _widest([result.schema for result in results], chunks[0].kind)
     if not len(schema):
-        raise SqlError(f"{name} is empty: it doesn't even have columns")
+        raise SqlError(f"{name} is empty: it has no columns")
     again = [
         at for at, result in enumerate(results) if result.file is None or result.schema != schema
     ]
@@ -94,7 +96,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 
 
 def _widest(schemas: list[Any], kind: str) -> Any:
-    # JSON is exempt, because its keys may differ from row to row.
+    # JSON is exempt from the check for column names that differ only in case, because its keys may
+    # differ from row to row.
     if kind != "json":
         check_spelling(schemas)
     return readers.widest(schemas)

@@ -2,8 +2,9 @@
 
 A physical plan is a tree of operators such as scans, filters and joins. Each operator produces its
 rows in one or more partitions, which DataFusion would compute in threads. We compute them in
-separate tasks instead. To do so, the planner decodes the plan from DataFusion's protobuf format,
-and each task encodes its part of the plan again. This module does no I/O.
+separate tasks instead. The plan is cut into stages, which are parts whose tasks run independently
+and pass their output to later stages in files. The planner decodes the plan from protobuf, and each
+task encodes its part of the plan again. This module does no I/O.
 
 The field numbers come from `datafusion.proto`. If a plan has an operator that `Kind` doesn't list,
 the whole query runs in one task. The code assumes that a listed operator computes its partition i
@@ -71,7 +72,7 @@ INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MAR
 SINGLE = 3
 """The mode of an aggregate that computes its groups in one step, without partial results."""
 
-# The other constants are field numbers. The start of each name tells which message has the field.
+# The other constants are field numbers. Each name starts with the protobuf message that has it.
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE = 3
 KEPT_COLUMNS = 9
@@ -142,7 +143,9 @@ class Node:
     first: int = 0
     """The index that this node's first partition had before `restricted` selected a range."""
     is_runtime_filter: bool = False
-    """True for a semi join that only removes rows early, and can be left out without harm."""
+    """True for a semi join that only drops rows which a later join would drop anyway. Removing it
+    doesn't change the result (see `runtime_filters.py`).
+    """
 
     @property
     def input_bytes(self) -> int:
@@ -301,20 +304,20 @@ def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
 def _check_window(body: bytes) -> None:
     """Raise Unsplittable if serializing this window operator would change its meaning.
 
-    Serialization drops FILTER, IGNORE NULLS and the reversal of a function's direction. The
-    operator's description stays the same, so the planner's comparison of descriptions would miss
-    the change.
+    Serialization drops FILTER, IGNORE NULLS and the reversal of a function's direction. The planner
+    normally detects such losses by comparing a plan's description before and after serialization.
+    These three don't show in the description, so they need their own check.
     """
     for function in every(body, WINDOW_FUNCTIONS):
         name = get(function, FUNCTION_NAME).decode()
         if lost := re.search(r" (FILTER|IGNORE NULLS) ", name):
-            raise Unsplittable(f"a window function with {lost[1]} can't be sent")
+            raise Unsplittable(f"a window function with {lost[1]} can't be sent to other tasks")
         used = [
             "ASC" if get(key, KEY_ASCENDS) else "DESC" for key in every(function, FUNCTION_ORDER)
         ]
         is_positional = get(function, FUNCTION_KIND, b"") in (b"lag", b"lead", b"nth_value")
         if is_positional and used != re.findall(r"(ASC|DESC) NULLS", name):
-            raise Unsplittable("a window function that runs backwards can't be sent")
+            raise Unsplittable("a window function that runs backwards can't be sent to other tasks")
 
 
 def encode(node: Node, path_of: Callable[[Split], str]) -> bytes:

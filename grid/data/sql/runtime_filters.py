@@ -1,5 +1,7 @@
 """Adds runtime filters to a query's stages, so that fewer rows are shuffled between machines.
 
+A stage is a part of a query's plan. Its tasks write their rows to files, which later stages read.
+
 Suppose that a query joins all sales with the shops of one city. Most sales have no match, but they
 would all be shuffled before the join drops them. A runtime filter drops them earlier. It is a semi
 join against the keys of the join's small (left) side, placed in the earlier stage that produces the
@@ -12,8 +14,8 @@ that would cost too much. This module does no I/O.
 These rules keep the query correct:
 
 - A filter removes only rows that the join would drop anyway, so removing a filter is always safe.
-- A filter moves down only through operators that pass the key on unchanged and have no row limit.
-  It enters only stages that have a single reader.
+- A filter moves down the plan only through operators that leave the key unchanged and have no row
+  limit. It enters only stages that have a single reader, because another reader may need the rows.
 - A filter never enters a stage that the small side depends on, since that stage would then wait for
   itself.
 """
@@ -38,7 +40,9 @@ decides.
 INPUT_RATIO = 8
 """The factor by which a task's own input must exceed the small side for a filter to pay off."""
 PIECES_MAX = 256
-"""The most files that the small side may have, because each may cost every task a request."""
+"""The most files that the small side may have. Every task may need one request to fetch each
+file.
+"""
 _DROPS_UNMATCHED = (plan.INNER, plan.LEFT, plan.LEFT_SEMI, plan.LEFT_ANTI, plan.RIGHT_SEMI)
 """The join types in which a right row without a match has no effect on the result."""
 _EXACT_TYPES = (*range(3, 11), 14, 17, 32)
@@ -65,8 +69,8 @@ class _Keys(NamedTuple):
 def added(stages: list[Stage]) -> list[Stage]:
     """Return the stages with runtime filters added.
 
-    A join gets a filter only if a condition restricts its small side, since it may then have few
-    keys.
+    A join gets a filter only if its small side is restricted by a condition, because only then is
+    that side likely to have few keys.
     """
     placer = _Placer(stages)
     # Start with the last stage. A filter makes the side that it is applied to smaller, which can
@@ -138,7 +142,8 @@ class _Placer:
         """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
-            # Keep the real name at a stage's scan, where the column is named by its number.
+            # A scan of a stage's output names its columns by number, so keep the column's real name
+            # there.
             column = origin[1] if node.stage is None else column
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False

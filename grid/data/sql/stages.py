@@ -30,7 +30,9 @@ from grid.data.sql.plan import JOINS, Kind, Node
 from grid.data.sql.protobuf import every, field, get
 
 TASK_BYTES_MIN = 256 << 10
-"""The amount of input that justifies another task. Less is computed faster than a task starts."""
+"""The amount of input that justifies another task. Processing a smaller amount takes less time than
+starting a task.
+"""
 MERGED_MAX = 16
 """The most sorted partitions that one task merges, since it keeps a few batches of each in
 memory.
@@ -142,9 +144,10 @@ class Cutter:
     def _partitioned(self, join: Node) -> Node:
         """Replace a broadcast join with a join whose two sides are both shuffled by key.
 
-        A broadcast join gives every task the whole small side. It can't be divided among tasks if
-        it emits rows of that side on their own, as a LEFT join does. Such a join guarantees neither
-        an order nor a partitioning, so the replacement doesn't affect the operators above.
+        A broadcast join gives every task the whole small side. Some joins, such as a LEFT join,
+        also emit unmatched rows of that side. They can't be broadcast, because each task would emit
+        those rows. Such a join guarantees neither an order nor a partitioning, so the replacement
+        doesn't affect the operators above.
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)

@@ -66,8 +66,8 @@ def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
 
 
 def _typed(texts: list[str]) -> list[Any]:
-    """Parse values from folder names as integers if all of them are, else as dates, else as
-    text.
+    """Parse values from folder names. They become integers if all of them are integers, dates if
+    all are dates, and text otherwise.
     """
 
     def parsed(parse: Callable[[str], Any]) -> list[Any]:
@@ -109,16 +109,16 @@ def plain(kind: Any) -> Any:
 def check_spelling(schemas: Sequence[Any]) -> None:
     """Raise SqlError if files spell a column's name in different cases, such as `id` and `ID`.
 
-    These would become two columns, and a query would silently see only some of the values. It is
-    allowed if one file has both columns.
+    The two spellings would become two columns, and a query would silently see only some of the
+    values. No error is raised if some file has columns with both spellings.
     """
     spellings: dict[str, str] = {}
     for name in (name for schema in schemas for name in schema.names):
         other = spellings.setdefault(name.lower(), name)
         if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
             raise SqlError(
-                f"a column is {other} in some files and {name} in others. Rename it, "
-                "or combine them with UNION ALL"
+                f"a column is named {other} in some files and {name} in others. Rename the column, "
+                "or combine the files with UNION ALL"
             )
 
 

@@ -25,8 +25,8 @@ from grid.data.sql.table import Table, plain
 class StageTask:
     """The function that the tasks of one stage call.
 
-    The job's progress shows it as `name`. `query` is only used in error messages, and `frugal`
-    selects DataFusion's low-memory settings.
+    `name` is the stage's label in the job's progress display. `query` is only used in error
+    messages, and `frugal` selects DataFusion's low-memory settings.
     """
 
     def __init__(self, name: str, query: str, frugal: bool) -> None:
@@ -35,7 +35,7 @@ class StageTask:
         self._frugal = frugal
 
     def __call__(self, root: Node) -> list[list[Piece]]:
-        """Run the plan `root`, store its output, and return the pieces of each partition.
+        """Run the plan `root`, store its output, and return the stored pieces of each partition.
 
         Raises SqlError if the data caused an error, and MemoryError if memory ran out. Any other
         error of DataFusion becomes Unsplittable, which makes the script retry the query in one
@@ -97,9 +97,10 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
     `frugal` selects DataFusion's low-memory settings. Raises SqlError if the query or its data is
     invalid, and MemoryError if memory runs out.
     """
+    # A memory limit is meant for a task that uses one core, not for a whole query on several cores.
     # The script reacts to this MemoryError by running the query in stages instead.
     if cores > 1 and resources.limit_bytes():
-        raise MemoryError("a task's limit is meant for one core's share of the query")
+        raise MemoryError("the task's memory limit allows only one core's share of the query")
     with local.scratch() as folder, session.explaining(query):
         # Frugal mode needs sort-merge joins, which DataFusion plans only for two or more
         # partitions.

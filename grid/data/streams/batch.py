@@ -8,10 +8,13 @@ from typing import Any, Final, NamedTuple
 BATCH_BYTES: Final = 4 << 20
 """The approximate maximum size of a batch, which is also the limit on the length of a line.
 
-A checkpoint follows each batch, and at this size its cost is small in comparison.
+The stream's state is saved (checkpointed) after each batch. At this size, saving takes little time
+compared with processing the batch.
 """
 WAIT_S: Final = 2.0
-"""The time for which a read waits for new records. It then returns, so that other tasks can run."""
+"""The time for which a read waits for new records. The read then returns, so that it doesn't keep
+other tasks from running.
+"""
 
 
 class Batch(NamedTuple):

@@ -3,7 +3,7 @@
 The peer that leads a job regularly announces the job's state, and each peer forwards new
 announcements to its neighbours. `grid.peer.jobs.gossip` does the sending.
 
-- `announcements.py` signs announcements, and checks that one comes from the job's leader.
+- `announcements.py` signs announcements, and checks that each comes from its job's leader.
 - `job_board.py` keeps the latest announcement of each job.
 - `needs.py` keeps the optional protocol features that each job uses.
 """

@@ -27,14 +27,14 @@ from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement
 
 CONFLICTS_MAX: Final = 4
-"""The most conflicting outcomes that are remembered for one job. They are rare, because each takes
-a partition that separates some of the job's machines from the majority.
+"""The most conflicting outcomes that are remembered for one job. Conflicts are rare, because each
+requires a network partition that separates some of the job's machines from the majority.
 """
 ENDS_TOLD_MAX: Final = 64
 """The most announcements of ended branches that are sent to a peer when it connects."""
 VOTERS_KNOWN_MAX: Final = 64
-"""The most peers that are remembered as storing one job's log. This is two groups of maximum
-size.
+"""The most peers that are remembered as storing one job's log. This is twice the largest number of
+peers that can store the log at one time.
 """
 
 
@@ -66,7 +66,7 @@ class Entry:
     heard_s: float
     """The time at which the stored announcement arrived."""
     voters: tuple[bytes, ...] = ()
-    """The peers that accepted announcements name as storing the job's log, most recent first."""
+    """The peers that store the job's log according to accepted announcements, most recent first."""
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
     """True if a peer that stores the outcome has reported that the job ended. This is needed
@@ -99,7 +99,9 @@ class Entry:
 
     @property
     def holders(self) -> tuple[PeerId, ...]:
-        """The peers that most likely store the job: its leader, then its replicas, newest first."""
+        """The peers that most likely store the job's log. The leader comes first, then the peers in
+        `voters`, then the job's first leader and the peers that were first chosen to store the log.
+        """
         first = (first_leader(self.spec), *self.spec.replicas)
         return tuple(
             PeerId(peer) for peer in dict.fromkeys((self.announcement.leader, *self.voters, *first))
@@ -142,8 +144,8 @@ class JobBoard:
         return wins(standing(announcement), standing(known.announcement))
 
     def is_conflict(self, job: JobId, announcement: Announcement) -> bool:
-        """Return whether `announcement` is a new outcome from a branch other than the stored
-        one.
+        """Return whether `announcement` reports a new outcome on a different branch than the stored
+        announcement.
         """
         known = self._entries.get(job)
         if (
@@ -205,8 +207,8 @@ class JobBoard:
             known.over = True
 
     def ended_branches(self) -> list[Announcement]:
-        """Return the final announcements of recent jobs that ended on a branch other than the
-        root.
+        """Return the last announcements of recent jobs that ended on a branch other than their
+        original history.
         """
         ends = [
             entry.announcement

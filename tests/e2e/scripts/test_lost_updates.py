@@ -351,4 +351,4 @@ print(len({number for found in rounds for number in found}), rounds[0][0])
     first, second = run(script), run(script)
     assert first.out == second.out
     assert first.out.startswith("40 ")
-    assert "draws from own: each task has random numbers of its own" in first.err
+    assert "draws from own, which is reseeded for each task" in first.err

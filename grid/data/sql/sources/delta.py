@@ -58,9 +58,9 @@ def snapshot(place: Place, files: Files) -> Table:
 def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], list[Any]]:
     """Read the table's transaction log. This function runs as a task.
 
-    Return the table, a dict and a list. The dict maps the column names in the files to those of the
-    table, and is empty if the table uses no column mapping. For each file, the list has a boolean
-    mask of the rows to keep, or None to keep all.
+    Return the table, a dict and a list. The dict maps each column's name in the files to its name
+    in the table, and is empty if the table uses no column mapping. For each file, the list has a
+    boolean mask of the rows to keep, or None to keep all rows.
     """
     with reading(place) as folder:
         import pyarrow as pa
@@ -78,7 +78,7 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
         paths = list(map(urllib.parse.unquote, added["path"].to_pylist()))
         keys = log.metadata().partition_columns
         if any(pa.types.is_binary(schema.field(key).type) for key in keys):
-            raise ValueError("it is partitioned by a binary column")
+            raise ValueError("the table is partitioned by a binary column")
         values = added["partition"].to_pylist() if keys else []
         masks = {}
         if "deletionVectors" in (log.protocol().reader_features or ()):
@@ -86,7 +86,7 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
                 path = urllib.parse.unquote(urllib.parse.urlsplit(url.as_py()).path)
                 masks[os.path.relpath(path, folder.resolve())] = pa.concat_arrays([mask.values])
         if masks.keys() - paths:
-            raise ValueError("it has deleted rows whose files can't be found")
+            raise ValueError("the table marks rows as deleted in files that can't be found")
         table = Table(
             [file_of(files, path) for path in paths],
             schema,
@@ -112,10 +112,10 @@ def _open(place: Place, folder: str) -> Any:
         )
     if version is not None:
         if not 0 <= version <= log.version():
-            raise ValueError(f"it has no such version; the latest is {log.version()}")
+            raise ValueError(f"the table has no such version; the latest is {log.version()}")
         log = DeltaTable(folder, version=version)
     if unknown := set(log.protocol().reader_features or ()) - FEATURES:
-        raise ValueError(f"it uses {', '.join(sorted(unknown))}, which is not supported")
+        raise ValueError(f"the table uses {', '.join(sorted(unknown))}, which is not supported")
     return log
 
 
@@ -127,7 +127,7 @@ def _names(log: Any, fields: Any) -> dict[str, str]:
     if mode == "none":
         return {}
     if mode != "name" or any("struct<" in str(each.type) for each in fields):
-        raise ValueError("it maps columns by id or within structs, which is not supported")
+        raise ValueError("the table maps columns by id or within structs, which is not supported")
     return {each.metadata[_PHYSICAL].decode(): each.name for each in fields}
 
 

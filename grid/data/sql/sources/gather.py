@@ -71,8 +71,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         add(name, name, given.get(name, name), query)
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
-    # Views that only other views use, and the tables of views, get keys with a space. This keeps
-    # them apart from the query's own tables of the same name.
+    # A view's tables, and views that the query uses only indirectly, get keys that contain a space.
+    # This keeps them apart from the query's own tables of the same name.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
@@ -98,8 +98,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
 
 
 def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
-    """Run `task` on a peer that has `tags`, without speculative duplicates, and return its
-    result.
+    """Run `task` on a machine that has `tags`, and return its result. `pure=False` keeps the grid
+    from starting a second copy of a slow task.
     """
     return grid.options(pure=False, tags=tags).submit(task, *args).result()
 
@@ -114,8 +114,8 @@ def read_views(names: list[str]) -> dict[str, views.View]:
         return views.Views(current().setup.home).closure(names)
     except NoPeer:
         raise SqlError(
-            f"no table is named {names[0]}, and the grid's views need this machine's peer: "
-            "grid join -d"
+            f"no table is named {names[0]}, and views can't be looked up without a running peer. "
+            "Start the peer with: grid join -d"
         ) from None
 
 
@@ -135,13 +135,14 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
         how = "submit with --with" if setup.code else "pip install"
         # Other machines get only the packages that were installed when `grid.connect` was called.
         if is_session(setup):
-            how = "connect anew after pip install"
+            how = "connect again after pip install"
         raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
     if place.kind == "postgresql":
         database = Postgres(place)
         if is_own and not current().setup.is_remote:
-            # Check that the secret exists here. If its name were misspelt, the query would wait
-            # forever for a machine that has such a secret.
+            # A secret is a password that `grid secret` has stored on one machine, and tasks that
+            # need it run only there. Check that this machine has the secret. If its name were
+            # misspelt, the query would otherwise wait forever for a machine that has it.
             database.password()
         return database
     if place.kind == "sqlite":

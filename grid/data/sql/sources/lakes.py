@@ -25,7 +25,9 @@ def file_of(files: Files, path: str) -> grid.File:
     gone.
     """
     if path not in files:
-        raise FileNotFoundError(f"its file {path} was removed, or lies outside the table's folder")
+        raise FileNotFoundError(
+            f"the table's file {path} was removed, or is outside the table's folder"
+        )
     return files[path]
 
 

@@ -28,8 +28,8 @@ from grid.data.sql.table import Table
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
 DEPTH_MAX = 40
-"""The deepest nesting of AND and OR that is passed on. SQLite can parse about a hundred
-brackets.
+"""The deepest nesting of AND and OR that is passed on to a database. SQLite's parser fails at about
+a hundred nested brackets.
 """
 FLOAT_SLACK = 1e-6
 """The relative margin by which comparisons of floats are widened, to cover 32-bit rounding."""
@@ -107,13 +107,14 @@ class _StatementWriter:
     has_clock: bool
     """True if the query uses `now()` or a similar function.
 
-    Any constant may then come from the clock, which will have advanced by the time the query runs.
-    The only comparisons that remain safe to pass on are lower bounds on dates and timestamps.
+    Any constant in the plan may then have been computed from the current time, and will have a
+    later value when the query runs. A lower bound on a date or timestamp then only fetches extra
+    rows, so it is the only comparison that remains safe to pass on.
     """
 
     def statement(self, scans: list[Any]) -> Statement:
-        """Return one statement that fetches the data for all `scans`, or the whole table if
-        none.
+        """Return one statement that fetches the data for all `scans`. If `scans` is empty, the
+        statement fetches the whole table.
         """
         import pyarrow as pa
 
@@ -136,8 +137,8 @@ class _StatementWriter:
         )
 
     def _column(self, expression: Any) -> str:
-        """Return the SQL for `expression` if it is a column that the database may filter, else
-        "".
+        """Return the SQL for `expression` if it is a column on which the database may filter.
+        Otherwise return an empty string.
         """
         return (
             self.table.columns[expression.to_variant().name()].compared
@@ -230,8 +231,8 @@ def _value(expression: Any) -> Any:
     except (ValueError, OverflowError):
         return None
     if isinstance(value, datetime.date):
-        # The years 1 and 9999 represent PostgreSQL's infinite dates, so they can't be compared
-        # there.
+        # PostgreSQL's infinite dates are read as the years 1 and 9999. The database would compare
+        # those dates differently than the query does, so such constants are not passed on.
         return value if 1 < value.year < 9999 else None
     return (
         value if isinstance(value, int | float | Decimal | str) and "\0" not in str(value) else None

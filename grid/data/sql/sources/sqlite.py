@@ -23,8 +23,8 @@ from grid.data.sql.text import quoted
 
 BATCH_ROWS = 16384
 _CLASSES = {"blob": "binary", "text": "string", "real": "double", "integer": "int64"}
-"""The Arrow type for each of SQLite's storage classes. Each can hold the values of the later
-ones.
+"""The Arrow type for each of SQLite's storage classes. Each type can hold the values of the classes
+that are listed after it.
 """
 _SAMPLES = {"binary": "x'00'", "string": "'a'", "double": "0.5"}
 
@@ -37,8 +37,8 @@ class Sqlite:
     log: grid.File | None
     """The database's write-ahead log, if it has one. The log may hold the most recent rows."""
     table: str
-    """The table's name. If it is empty, we read the file's only table, or else the table
-    `alias`.
+    """The table's name. If the name is empty and the file has only one table, we read that table.
+    If the file has several, we read the table named `alias`.
     """
     alias: str
     """The name by which the user's query refers to this table."""
@@ -51,7 +51,8 @@ class Sqlite:
         from adbc_driver_sqlite import dbapi
 
         path, mode = os.path.abspath(self.file), "immutable=1"
-        # This is the user's original file and not a copy, so another program may be writing to it.
+        # Outside a submitted job, we read the user's original file. Another program may be writing
+        # to it, so it must not be opened as immutable.
         if not current().setup.code and not isinstance(self.file, StoredFile):
             mode = "mode=ro"
         elif self.log is not None:
