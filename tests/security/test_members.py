@@ -187,14 +187,15 @@ async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab)
         )
 
 
-@pytest.mark.long
-@pytest.mark.full
-@simulated
-async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) -> None:
+async def revoke_in_a_row(lab: Lab, machines: int, pause_s: float) -> None:
+    """Let each machine invite the next, revoke the first, and check that all the others stay.
+
+    The row is longer than a certificate chain may be, so it forms only if chains get shortened.
+    """
     row = [await lab.join()]
-    for _ in range(40):
+    for _ in range(machines):
         row.append(await lab.join(await row[-1].invite()))
-        await trio.sleep(2)
+        await trio.sleep(pause_s)
     bad, began_s = row.pop(1), trio.current_time()
     await row[0].revoke(bad)
     await lab.soon(
@@ -203,6 +204,22 @@ async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) 
     print(f"everybody knows after {trio.current_time() - began_s:.2f} simulated seconds")
     await lab.soon(lambda: bad.why_out)
     assert all(each.up for each in row)
+
+
+@pytest.mark.long
+@simulated
+async def test_revocation_reaches_a_row_that_is_longer_than_a_chain_may_be(lab: Lab) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("dht.core.membership", "dht.core.trust", "grid.peer.members.renewal"):
+            patch.setattr(f"{module}.CHAIN_LENGTH_MAX", 8)
+        await revoke_in_a_row(lab, 10, pause_s=4)
+
+
+@pytest.mark.long
+@pytest.mark.full
+@simulated
+async def test_revocation_reaches_forty_machines_that_joined_in_a_row(lab: Lab) -> None:
+    await revoke_in_a_row(lab, 40, pause_s=2)
 
 
 # ---- renewal ----

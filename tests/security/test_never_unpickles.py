@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.grids import Grid, runs
+from tests.examples.harness import INSTALL_S
 from tests.program import ROOT
 
 pytestmark = pytest.mark.long
@@ -146,10 +147,7 @@ print(*(type(each).__name__ for each in grid.map(task, [0, 2], return_exceptions
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("with_sql", [False, pytest.param(True, marks=pytest.mark.full)])
-def test_an_audit_hook_sees_no_unpickling(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, with_sql: bool
-) -> None:
+def test_an_audit_hook_sees_no_unpickling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Grid(tmp_path) as grid:
         monkeypatch.setattr("tests.e2e.grids.PROGRAM", [sys.executable, "-c", WATCHED])
         leader = grid.home().start("--no-work")
@@ -158,8 +156,7 @@ def test_an_audit_hook_sees_no_unpickling(
         assert helper("result", "job.py", "-o", ".").status == 0
         assert leader("put", leader.script("n\n1\n", "t.csv"), "grid://").status == 0
         runs(helper("cat", "grid://t.csv"), "n\n1\n")
-        if with_sql:
-            assert leader("view", "v", "SELECT * FROM 'grid://t.csv'").status == 0
-            runs(leader("sql", "SELECT * FROM v"), "n\n1\n")
+        assert leader("view", "v", "SELECT * FROM 'grid://t.csv'", within_s=INSTALL_S).status == 0
+        runs(leader("sql", "SELECT * FROM v", within_s=INSTALL_S), "n\n1\n")
         assert leader.running
         assert helper.running

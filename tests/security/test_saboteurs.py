@@ -125,13 +125,13 @@ def test_results_do_not_wait_long_for_later_ones() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.full
+@pytest.mark.parametrize("seeds", [3, pytest.param(30, marks=pytest.mark.full)])
 @pytest.mark.parametrize("share", [1, 0.3, 0.1, 0.03, 0.02, 0.01, 0.003])
-def test_a_tenth_of_saboteurs_at_any_rate(share: float) -> None:
+def test_a_tenth_of_saboteurs_at_any_rate(share: float, seeds: int) -> None:
     tasks = 10_000
     worlds = [
         world(KINDS["once-trusted"]._replace(share=share), seed, len(PEERS), tasks)
-        for seed in range(30)
+        for seed in range(seeds)
     ]
     total, each = (
         sum(worlds, Counter[str]()),

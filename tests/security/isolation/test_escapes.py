@@ -68,20 +68,6 @@ ENDS = {
         "protocol",
     ),
 }
-SAMPLE = {
-    "forks as task",
-    "memfd as driver",
-    "removed files as task",
-    "deep folders as driver",
-    "page of ssh key as driver",
-}
-SAMPLE |= {
-    "dropped pages as task",
-    "files in flight as task",
-    "files of unreadable programs as driver",
-    "stored files as task",
-}
-"""The others run under `full`."""
 
 
 class Victim(Peer):
@@ -197,14 +183,8 @@ def test_without_the_sandbox_they_do() -> None:
     assert set(found["driver"]) == set(found["task"]) == set(names)
 
 
-@pytest.mark.parametrize(
-    ("what", "role"),
-    [
-        pytest.param(what, role, marks=() if f"{what} {role}" in SAMPLE else pytest.mark.full)
-        for what in hostile_job.floods()
-        for role in ("as driver", "as task")
-    ],
-)
+@pytest.mark.parametrize("role", ["as driver", "as task"])
+@pytest.mark.parametrize("what", hostile_job.floods())
 def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str, role: str) -> None:
     if what == "cores" and len(os.sched_getaffinity(0)) == 1:
         pytest.skip("there is no other core")
@@ -296,7 +276,6 @@ open("/proc/self/fd/0", "w").write("evil")
     victim.check_unharmed()
 
 
-@pytest.mark.full
 def test_print_flood_is_cut_short(victim: Victim) -> None:
     text = """
 import os, time, grid
@@ -313,7 +292,6 @@ grid.submit(shout, 1).result()
     victim.check_unharmed()
 
 
-@pytest.mark.full
 def test_helper_that_a_task_floods_says_so_and_serves_the_next_job(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
         first = grid.home().start("--no-work")
