@@ -78,3 +78,13 @@ def test_two_histories_that_merge_each_other_at_once_lose_nothing() -> None:
     do(b, into_b, b"b")
     do(a, merge(b))
     assert (a.files["x"].blob, sorted(a.links)) == (b"1", [b"1", b"2"])
+
+
+def test_files_of_a_catalogue_with_an_impossible_clock_keep_their_contents() -> None:
+    ours, theirs = Catalogue(), Catalogue()
+    for name in "xyz":  # entries of our own history that we have not reached
+        do(theirs, write(name, blob=name.encode()))
+    assert do(ours, merge(theirs)) == 0
+    assert "x" not in ours.files
+    assert len(ours.files) == 3
+    assert ours.contents == theirs.contents

@@ -109,3 +109,11 @@ def test_touches_is_whether_they_share_an_integer() -> None:
     for lo in range(12):
         for hi in range(lo, 12):
             assert ranges.touches(lo, hi) == bool(ranges.intersect(lo, hi))
+
+
+def test_copy_has_the_same_ranges_and_changes_separately() -> None:
+    original = RangeSet([(0, 3), (5, 8)])
+    twin = original.copy()
+    twin.add(10, 12)
+    assert list(original) == [(0, 3), (5, 8)]
+    assert list(twin) == [(0, 3), (5, 8), (10, 12)]

@@ -13,6 +13,7 @@ from grid.protocol.job import (
     JobSpec,
     SignedSpec,
     first_leader,
+    is_format_1,
     job_id,
     open_spec,
     sign_spec,
@@ -110,3 +111,7 @@ def test_payload_that_is_no_spec(payload: bytes) -> None:
 def test_spec_without_what_was_added_later_is_read_with_its_defaults() -> None:
     short = codec.encode(list(codec.decode(codec.encode(spec()), tuple))[:11])
     assert codec.decode(short, JobSpec) == spec()
+
+
+def test_current_spec_is_not_taken_for_format_1() -> None:
+    assert not is_format_1(signed_spec().payload)

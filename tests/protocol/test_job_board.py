@@ -261,3 +261,10 @@ class Twin(RuleBasedStateMachine):
 
 TestTwin = Twin.TestCase
 TestTwin.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+
+
+def test_announcement_is_newer_only_until_it_has_been_heard() -> None:
+    board, first = JobBoard(), announcement(signed=SIGNED)
+    assert board.is_newer(job(1), first)
+    board.hear(job(1), SPEC, first, 0.0)
+    assert not board.is_newer(job(1), first)

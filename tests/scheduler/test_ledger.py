@@ -275,3 +275,9 @@ class DictTwin(RuleBasedStateMachine):
 
 TestDictTwin = DictTwin.TestCase
 TestDictTwin.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+
+
+def test_ledger_contains_only_the_stages_that_were_opened() -> None:
+    ledger, stage = opened()
+    assert stage.index in ledger
+    assert stage.index + 1 not in ledger

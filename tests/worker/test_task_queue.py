@@ -184,3 +184,10 @@ def test_stage_without_end_lets_others_run() -> None:
 def test_reversed_work_is_an_error() -> None:
     with pytest.raises(ValueError, match="reversed"):
         TaskQueue().push(TaskRange(0, 3, 2))
+
+
+def test_queue_is_true_only_while_it_has_tasks() -> None:
+    queue = TaskQueue()
+    assert not queue
+    queue.push(TaskRange(0, 0, 1))
+    assert queue

@@ -11,6 +11,7 @@ from grid.replication.raft import limits
 from grid.replication.raft.log import Durable, InvariantError, RaftLog
 from grid.replication.raft.messages import (
     Appended,
+    AppendEntries,
     AppendReply,
     Entry,
     HardState,
@@ -20,6 +21,7 @@ from grid.replication.raft.messages import (
     SnapshotReply,
     config_of,
 )
+from grid.replication.raft.progress import Progress
 from tests.replication.raft.cluster import Cluster
 from tests.replication.raft.test_elections import lone, sent
 from tests.replication.raft.test_membership import ids, refused
@@ -296,3 +298,17 @@ def test_damaged_journal_is_noticed(
 def test_log_of_a_later_term_than_the_hard_state_is_damaged() -> None:
     with pytest.raises(InvariantError, match="later term"):
         Cluster(check=False).add(node(1), HardState(1), Snapshot(1, 2, THREE))
+
+
+def test_late_append_from_before_the_snapshot_is_accepted() -> None:
+    """Entries that a follower has compacted were committed, so they match the leader's."""
+    cluster = lone([1, 1], 1)
+    cluster.receive(1, 2, chunk(2, 9, 2, 0, 1, b"s"))
+    (send,) = sent(cluster.receive(1, 2, AppendEntries(2, 5, 2, 9)), object)
+    assert send.message == AppendReply(2, True, 5)
+
+
+def test_entries_after_a_snapshot_are_the_next_to_be_sent() -> None:
+    progress = Progress(next_index=1, now_s=0.0)
+    progress.give_snapshot(Snapshot(7, 1, THREE, b"state"))
+    assert (progress.match, progress.next) == (0, 8)

@@ -70,3 +70,11 @@ def test_how_the_bytes_arrive_does_not_matter(parts: list[bytes], length: int, s
     shown = b"x" * min(length, len(written))
     steps = [written[at : at + step] for at in range(0, len(written), step)]
     assert replay(shown, steps) == replay(shown, [written])
+
+
+def test_checkpoint_position_leaves_out_only_the_notices_before_it() -> None:
+    shown = b"one\n[!]two\n[later]three\n"
+    stream = ReplayedOutput(len(shown), lambda at, size: shown[at : at + size], [(4, 7), (11, 18)])
+    stream.skip_to(len(b"one\n[!]two\n"))
+    assert stream.feed(b"three\nfour\n") == b"four\n"
+    assert not stream.differs
