@@ -1,10 +1,10 @@
-"""Publishes the grants of invites in the DHT, so that members other than the inviter can admit.
+"""Publishes invites' grants in the DHT, so that a machine can join while its inviter is offline.
 
 A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). It is
 stored as a record under the id of the invite's public key. The inviter's certificate chain would
-not fit into the same datagram, so it is left out. Every peer that stores a record also keeps the
-chain of the record's issuer, so a reader fetches the chain from that peer and verifies the grant
-with it.
+not fit into the same datagram, so the record omits the chain. Every peer that stores a record also
+keeps the chain of the member that signed the record. A reader fetches the chain from the storing
+peer, and uses it to verify the grant.
 
 The uses of an invite are counted by `dht.core.roster`, not here.
 """
@@ -31,7 +31,7 @@ def invite_key(public: bytes) -> PeerId:
 def _check_grant_record(record: Record) -> None:
     grant = _decoded_grant(record)
     if invite_key(grant.key) != record.key:
-        raise RecordError("a grant under another key")
+        raise RecordError("the record's key does not match the key of the grant in it")
 
 
 def _decoded_grant(record: Record) -> Grant:

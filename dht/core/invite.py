@@ -55,8 +55,9 @@ characters.
 USES_MAX = 256
 """The most machines that can join with one invite.
 
-This limit cannot be raised. If a batch of membership statements contains a grant with more uses,
-release 871222d discards the whole batch, including any revocations in it.
+This limit cannot be raised while peers may run release 871222d. Peers exchange admissions and
+revocations in batches. If one admission contains a grant with more uses, that release discards the
+whole batch, including the revocations.
 """
 INVITE_LIFETIME_S_MAX = 30 * 86_400
 """The lifetime is limited because an invite is a secret that is easily left in a chat or in a
@@ -66,7 +67,7 @@ shell's history.
 _TEXT = re.compile(r"grid(\d)([a-z2-7]*)")
 _SHORT = "this invite is cut short: copy the whole line"
 _MALFORMED = (
-    "this is not an invite: copy the whole line that `grid invite` printed, it begins with grid1"
+    "this is not an invite: copy the whole line that `grid invite` printed, which begins with grid1"
 )
 
 
@@ -103,7 +104,7 @@ class Invite(Struct, frozen=True):
             raise InviteError(_MALFORMED)
         if match[1] != "1":
             raise InviteError(
-                f"this invite is of version {match[1]}, this program knows version 1: "
+                f"this invite has version {match[1]}, but this program reads only version 1: "
                 "upgrade peergrid"
             )
         payload = _unpack(match[2])
@@ -148,8 +149,9 @@ def _checksum(payload: bytes) -> bytes:
 
 def _unpack(text: str) -> bytes:
     """Decode the base32 `text`, verify its length and checksum, and return the body."""
-    # Base32 text of any other length is truncated. Dropping one character makes it decodable, so
-    # that the length check below can report the truncation.
+    # Unpadded base32 has a length of 0, 2, 4, 5 or 7 modulo 8, so text of any other length was
+    # truncated. Dropping one character makes such text decodable, so that the length check below
+    # can report the truncation.
     whole = text if len(text) % 8 in (0, 2, 4, 5, 7) else text[:-1]
     try:
         data = base64.b32decode(whole.upper() + "=" * (-len(whole) % 8))
@@ -234,7 +236,7 @@ def check_grant(
     if grant.expires_s <= now_s:
         raise MembershipError("the invite expired: ask for a new one")
     if grant.owner and len(grant.owner) != 20:
-        raise MembershipError("the invite names no valid owner")
+        raise MembershipError("the invite does not name a valid owner")
     check_roles(
         grant.roles, Role(inviter.roles), grant.owner or inviter.owner, grant.key, inviter.owner
     )

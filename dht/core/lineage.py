@@ -61,7 +61,8 @@ def machines(roster: Roster, met: Iterable[tuple[str, Chain]]) -> dict[bytes, Ma
         machine = found.setdefault(admitted.claim.key, Machine(admitted.claim.name))
         machine.chains.append(admitted.chain)
         machine.invited |= admitted.grant is not None
-        # A claim that appears a second time was replayed by another member, and proves nothing.
+        # A claim is the join request that the machine signed. If it appears a second time, another
+        # member has replayed it, which does not prove that this member invited the machine.
         if admitted.claim not in claims:
             claims.add(admitted.claim)
             machine.sponsors.append(admitted.sponsor)
@@ -82,9 +83,9 @@ def plan(
     """Return the effect of revoking the key `target`. The keys in `spared` always stay.
 
     If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
-    only the machines that got a certificate from it without an invite are removed, with their
-    descendants. Such machines cannot be identified if `target` is the founder or joined before
-    admissions were recorded, so in that case all machines stay.
+    only the machines that `target` certified without an invite are removed, with their descendants.
+    If `target` is the founder or joined before admissions were recorded, a missing admission does
+    not prove that no invite was used, so all machines stay.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {

@@ -24,7 +24,9 @@ from dht.kademlia.contact import Contact
 log = logging.getLogger(__name__)
 
 SAVED_MAX = 64
-"""The most contacts in the file. A restart needs only one that is still at its saved address."""
+"""The most contacts in the file. To find its grid, a restarted peer needs just one contact that is
+still at its saved address.
+"""
 FILE_BYTES_MAX = 64 << 10
 
 _Saved = Annotated[tuple[ContactInfo, ...], msgspec.Meta(max_length=SAVED_MAX)]
@@ -52,7 +54,9 @@ class SavedContacts:
         except FileNotFoundError:
             return []
         except (OSError, CodecError) as error:
-            log.warning("%s can't be read, starting without saved contacts: %s", self._path, error)
+            log.warning(
+                "starting without saved contacts, because %s can't be read: %s", self._path, error
+            )
             return []
         return [Contact(key, (host, port)) for key, host, port in self._written]
 

@@ -34,7 +34,7 @@ ISSUER_RECORDS_MAX = 512
 """The most records from one issuer."""
 ISSUER_BYTES_MAX = BYTES_MAX // 16
 ISSUER_KINDS_PER_KEY_MAX = 8
-"""The most records from one issuer under one key, so that it cannot crowd out other issuers."""
+"""The most records from one issuer under one key, so that no issuer can crowd out the others."""
 
 
 @dataclass
@@ -108,20 +108,20 @@ class Storage(IStorage):  # type: ignore[misc]
             share.bytes + size > ISSUER_BYTES_MAX
             or (old is None and share.records >= ISSUER_RECORDS_MAX)
         ):
-            raise RecordError("over the issuer's share")
+            raise RecordError("the record would exceed the issuer's share of the storage")
         if old is None:
             if len(slots) >= RECORDS_PER_KEY_MAX:
                 self.cull(record.key)
             if len(slots) >= RECORDS_PER_KEY_MAX:
                 raise RecordError("too many records under this key")
             if sum(issuer == record.issuer for issuer, _ in slots) >= ISSUER_KINDS_PER_KEY_MAX:
-                raise RecordError("too many kinds of this issuer under this key")
+                raise RecordError("the issuer has too many kinds of records under this key")
         if self._is_full(record.key, size):
             self.cull()
         while self._is_full(record.key, size):
             farthest = max(self._keys, key=self._distance)
             if self._distance(record.key) >= self._distance(farthest):
-                raise RecordError("no room for a key so far away")
+                raise RecordError("there is no room for a key so far away from this peer's id")
             for held in list(self._keys[farthest].values()):
                 self._drop(held)
 
@@ -168,7 +168,9 @@ class Storage(IStorage):  # type: ignore[misc]
     def __setitem__(self, key: bytes, value: tuple[Record, Chain]) -> None:
         record, chain = value
         if record.key != key:
-            raise RecordError("a record of another key")
+            raise RecordError(
+                "the record's key differs from the key under which it is to be stored"
+            )
         self.put(record, chain)
 
     def __getitem__(self, key: bytes) -> list[Record]:

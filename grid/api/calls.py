@@ -44,7 +44,9 @@ OPEN_STAGES_MAX = 64
 first.
 """
 FRESH_CALLABLES_MAX = 4
-"""The number of stages for callables with the same code. Further ones are passed to `_apply`."""
+"""The most stages that are opened for callables with the same code. Further callables with that
+code are sent as arguments to `_apply`.
+"""
 
 
 def options(
@@ -217,7 +219,9 @@ class Options:
     ) -> MapStage:
         """Start a map, and return its stage, from which the caller can read the results later."""
         if not callable(function):
-            raise TypeError(f"map needs something to call first, not {type(function).__name__}")
+            raise TypeError(
+                f"map needs a callable as its first argument, not {type(function).__name__}"
+            )
         if not iterables:
             raise TypeError("map needs at least one iterable")
         for iterable in iterables:
@@ -240,7 +244,10 @@ map, map_unordered, submit = DEFAULT.map, DEFAULT.map_unordered, DEFAULT.submit
 
 
 def _apply(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
-    """Call a function that was sent as an argument. Stored pickles refer to this by its name."""
+    """Call a function that was sent as an argument.
+
+    Stored pickles refer to `_apply` by name, so it must not be renamed or moved.
+    """
     return function(*args, **kwargs)
 
 
@@ -273,8 +280,8 @@ class _Entry:
     ) -> bool:
         """Return whether a call with these arguments needs a new stage.
 
-        It does if the stage is closed, or if the task could notice that the function and the
-        process's state were captured at an earlier time.
+        A new stage is needed if this stage is closed. It is also needed if the function, or process
+        state that the task could observe, has changed since this stage was opened.
         """
         captures, stage = self.captures, self.stage
         if captures is None or stage.over or stage.total is not None or stage.classes_changed():
@@ -319,7 +326,9 @@ class OpenFunctions:
             if not entry.stale(function, args, kwargs) and entry.stage.submit(future, args, kwargs):
                 return
         if not callable(function):
-            raise TypeError(f"submit needs something to call first, not {type(function).__name__}")
+            raise TypeError(
+                f"submit needs a callable as its first argument, not {type(function).__name__}"
+            )
         while True:
             with self._lock:
                 found = self._entry(session, function, options, args, kwargs)
@@ -354,8 +363,8 @@ class OpenFunctions:
         if entry is not None:
             del self._entries[key]
             entry.stage.close()
-        # A change of the process's state needs a new stage even with `_apply`, so it doesn't count
-        # against the function.
+        # If the process's state has changed, `_apply` would need a new stage too and would save
+        # nothing. Such a stage therefore doesn't count towards `FRESH_CALLABLES_MAX`.
         state_changed = entry is not None and process_state.changed(entry.states)
         if function is not _apply and not state_changed:
             kind = (_kind(function), session.task)

@@ -118,7 +118,9 @@ def checkpoint(state: object) -> None:
     """
     loop = _script_session().loop
     if loop is None:
-        _warn_not_saved(f"no grid.resume asks for the state; {_EXAMPLE}")
+        _warn_not_saved(
+            f"no grid.resume was called, so nothing would restore the state; {_EXAMPLE}"
+        )
         return
     caller = sys._getframe(1)
     loop.check_caller((caller.f_code, caller.f_lineno))
@@ -137,8 +139,8 @@ class Loop:
         self.state = state
         """The state with which the loop begins."""
         self.variables: LoopState | None = None
-        """The analysis of the variables in the function that called `resume`. None for a
-        library.
+        """The analysis of the variables in the function that called `resume`. It is None if a
+        library created the loop directly.
         """
         self._session = session = _script_session()
         self._first = session.loop is None
@@ -148,8 +150,9 @@ class Loop:
         if session.in_process is not None:
             return
         self._finish_calls()
-        # `_inside` maps a blob to the Refs and Files in its object. Blobs from before the loop are
-        # never deleted, and neither are those that they refer to, so we need not open them.
+        # `_inside` maps a blob's hash to the Refs and Files that the stored object contains. Blobs
+        # from before the loop are never deleted, and neither are the blobs that they refer to. We
+        # therefore record them as containing nothing, which avoids loading them.
         self._inside: dict[str, tuple[Any, ...]] = dict.fromkeys(_names(_alive()), ())
         if folder.current is not None:
             self._files = SavedFiles(folder.current)
@@ -269,7 +272,7 @@ class Loop:
             if stage.unread:
                 return (
                     f"the map of {stage.name} has unread results; "
-                    "map a batch at a time and make the checkpoint after it"
+                    "map one batch at a time, and save the checkpoint after reading its results"
                 )
         return self._files.obstacle() if self._files is not None else ""
 
@@ -313,7 +316,7 @@ _EXAMPLE: Final = (
 )
 _NESTED: Final = (
     "loops with checkpoints, such as streams, can follow each other but can't be nested: "
-    "keep all state in one of them, with one call of grid.checkpoint"
+    "keep all state in one loop, with one call of grid.checkpoint"
 )
 
 
@@ -322,7 +325,7 @@ def _script_session() -> Session:
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
             "only the script can resume and make checkpoints, not a task: "
-            "return the state and save it there"
+            "return the state from the task and save it in the script"
         )
     return session
 

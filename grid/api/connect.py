@@ -127,7 +127,7 @@ def connect(
         setup = greet(channel)
         if setup is None:
             channel.close()
-            hint = release.advice(client.peer_version()) or "look with: grid doctor"
+            hint = release.advice(client.peer_version()) or "to find out why, run grid doctor"
             raise GridError(f"this machine's peer did not accept the connection: {hint}")
         process.PROCESS.begin_elsewhere()
         session = current.attach(channel, setup)
@@ -163,12 +163,12 @@ def _connected(
     """Return the existing connection if it matches the arguments. Raises GridError otherwise."""
     if current.is_embedded():
         raise GridError(
-            "this process runs on an embedded grid already: "
+            "this process runs its tasks locally on an embedded grid already: "
             "call grid.connect() before the first map or submit"
         )
     if _connection is None or _connection._session is not session:
         raise GridError(
-            "this process is a job's on a grid already: leave grid.connect() out of jobs"
+            "this process already belongs to a job on a grid: leave grid.connect() out of jobs"
         )
     if (
         home not in (None, _connection._home)

@@ -8,7 +8,7 @@ where they can still be cancelled. When a call ends, some thread must send the n
 
 - The reader, which is the thread that receives all results, can't do it. Sending pickles the
   arguments, which runs the user's code, and the reader must never do that.
-- The thread that runs callbacks can't do it either, because a callback may be waiting for that very
+- The thread that runs callbacks can't do it either, because a callback may be waiting for the next
   call.
 
 A backlog therefore has a thread of its own for as long as it is not empty.
@@ -129,7 +129,7 @@ class Executor(concurrent.futures.Executor):
         call_options = earlier.pop("call_options", None)
         if earlier:
             raise TypeError(
-                f"grid.Executor takes no {next(iter(earlier))}: "
+                f"grid.Executor takes no {next(iter(earlier))} argument: "
                 "its workers are processes that the grid starts"
             )
         if options is not None and call_options is not None:
@@ -151,8 +151,8 @@ class Executor(concurrent.futures.Executor):
         self._number: tuple[int, ...] = ()
         self._prepared: dict[Any, _Prepared] = {}
         self._lock = threading.RLock()
-        """The lock that guards the attributes below. The reader takes it, so never block under
-        it.
+        """The lock that guards the attributes below. The thread that receives all results takes
+        this lock, so no code may block while holding it.
         """
         self._room = threading.Condition(self._lock)
         self._idle = threading.Condition(self._lock)
@@ -162,7 +162,9 @@ class Executor(concurrent.futures.Executor):
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
         self._printed: list[int] = []
-        """The numbers of finished calls whose printed output had not been shown when they ended."""
+        """The numbers of finished calls whose printed output had not been shown when they ended.
+        `shutdown` shows that output.
+        """
         self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
         self._feeding = False

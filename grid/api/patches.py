@@ -125,7 +125,8 @@ class _Patch:
 
     def resolve(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> Any:
         """Return the callable that receives the arguments of one call."""
-        # During shutdown, `__del__` methods may still call us although our modules are gone.
+        # During shutdown, `__del__` methods may still call the wrapper although the grid's modules
+        # are gone, so no hooks are run.
         if is_finalizing():
             return self.target
         for listener in self.listeners:
@@ -273,8 +274,8 @@ def _patch(name: str) -> _Patch:
     """Return the patch of a loaded function, and install its wrapper if it has none yet."""
     owner, attribute = _locate(name)
     original = getattr(owner, attribute, None)
-    # The script has replaced the function's class, perhaps with a mock, so there is nothing to
-    # patch.
+    # If the function is missing, the script has replaced its class, perhaps with a mock. There is
+    # then nothing to patch.
     if original is None:
         return _Patch(None)
     if isinstance(original, _Wrapper):
@@ -286,8 +287,8 @@ def _patch(name: str) -> _Patch:
     )(patch)
     setattr(owner, attribute, wrapper)
     # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and
-    # the script may have imported it by name, so we patch those places too. We leave the script's
-    # own functions alone.
+    # the script may have imported it by name, so we patch those places too. If the script itself
+    # defined the function, its name in `__main__` is left unpatched.
     module, defined_as = (
         getattr(original, "__module__", None),
         getattr(original, "__name__", attribute),

@@ -4,8 +4,8 @@
 `Ref.get` loads the object through this cache, in scripts and in workers.
 
 Every task must find a stored object as it was stored. The obvious way is to unpickle it for each
-task, and that is what happens to most objects. It takes microseconds for a configuration, and no
-longer for large arrays and data frames, whose contents are read-only maps of the blob's file.
+task, and most objects are handled so. Unpickling takes microseconds for a small object, and no
+longer for large arrays and data frames, whose contents are memory-mapped from the blob's file.
 
 A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
 have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is
@@ -43,8 +43,9 @@ MAPPED_BYTES_MIN: Final = 1 << 20
 RELOAD_S_MAX: Final = 0.0005
 """An object that loads within this time is simply loaded again for each task."""
 SHORT_TASK_S: Final = 0.025
-"""Only tasks that follow each other this quickly get an object unchecked. Results are reported
-every 50 ms, so longer tasks would not share a comparison anyway."""
+"""A task gets an object unchecked only if the previous task got the object less than this time ago.
+Results are reported every 50 ms, so longer tasks would not share a comparison anyway.
+"""
 
 _IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)})
 
@@ -126,7 +127,10 @@ class RefCache:
         return self._tainted or bool(self._unchecked)
 
     def verify(self) -> bool:
-        """Return True if no task can have seen another task's change to a stored object."""
+        """Compare the objects that tasks got unchecked with their fingerprints.
+
+        Return True if no task can have seen another task's change to a stored object.
+        """
         with self._lock:
             for entry in list(self._unchecked):
                 self._is_unchanged(entry)

@@ -91,17 +91,18 @@ def get_shared(ref: Ref[T]) -> T:
 
 
 def unload_unused() -> None:
-    """Drop the cached objects for which this process has no Ref, which frees the Refs inside
-    them.
+    """Drop the cached objects to which no Ref in this process refers.
+
+    This also frees any Refs that are stored inside those objects.
     """
     cache.keep({holder.name for holder in list(holders.values()) if isinstance(holder, Ref)})
 
 
 def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Return a function that runs one task of `segment`, which holds the arguments of several.
+    """Return a function that runs one task of `segment`, a batch of several tasks' arguments.
 
-    The returned function takes an item of the segment, replaces its Refs with their objects, and
-    calls `function` with the resulting arguments.
+    The returned function takes an item of the segment, replaces the item's Refs with their objects,
+    and calls `function` with the resulting arguments.
     """
     if not segment.has_refs:
         return segment.bind(function)

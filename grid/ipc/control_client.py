@@ -77,8 +77,8 @@ OUT_HINT = (
 DISPLACED = "displaced"
 """The file in the home that marks a peer that stopped because another machine has its identity."""
 DISPLACED_TEXT = (
-    "another machine has this one's identity, as after copying a disk, and keeps it",
-    "give this machine its own: grid join --new-identity",
+    "another machine has this one's identity and keeps it; a disk may have been copied",
+    "give this machine a new identity: grid join --new-identity",
 )
 
 
@@ -168,7 +168,7 @@ class Client:
         except TimeoutError:
             connection.close()
             raise NoPeer(
-                f"the peer in {home} does not answer", "is it stopped? look with: grid doctor"
+                f"the peer in {home} does not answer", "it may be stopped; check with: grid doctor"
             ) from None
         except PermissionError:
             connection.close()
@@ -218,8 +218,9 @@ class Client:
         if not self._version:
             if (reply := self._probe("release")) is not None:
                 self._version = str(reply.result["version"])
-            # Of the two releases that lack the method `release`, only the later has `files`.
-            # Calling it without parameters is harmless, because the peer refuses the request.
+            # Two old releases lack the method `release`, and only the later of them has the method
+            # `files`. Calling `files` without parameters is harmless, because the peer refuses the
+            # request.
             else:
                 self._version = release.UNNUMBERED if self._probe("files") else release.FIRST
         return self._version
@@ -267,9 +268,9 @@ class Client:
     def _send(self, request: Request) -> None:
         if len(frames.encode(request)) > REQUEST_BYTES_MAX:
             message = f"the request {request.method!r} is over {REQUEST_BYTES_MAX >> 20} MiB"
-            raise ControlError("too-large", message, "are its arguments that long?")
-        # A peer that has closed the connection may first have sent the reason. The next `receive`
-        # will read it.
+            raise ControlError("too-large", message, "try fewer or shorter arguments")
+        # Ignore a closed connection, because the peer may have sent the reason before closing it.
+        # The next `receive` will read that reason.
         with contextlib.suppress(ChannelClosed):
             self._channel.send(request)
 
@@ -281,7 +282,7 @@ class Client:
             raise ConnectionLost from None
         except frames.FrameError as error:
             raise ConnectionLost(
-                f"this machine's peer speaks another control protocol ({error})"
+                f"this machine's peer uses a different control protocol ({error})"
             ) from None
 
 
@@ -344,7 +345,8 @@ class Stream:
             self._ended = True
             if error.code in ("unknown-method", "bad-request"):
                 raise _too_old(error.code, version, self._method)
-            # The old peer may have failed because it imported a module of the upgraded package.
+            # The old peer may have failed because it imported a module of the upgraded package, so
+            # we add advice on restarting it.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
         # The notice advises running `grid leave`, so it would be pointless during that command.

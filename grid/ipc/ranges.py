@@ -48,7 +48,7 @@ class TaskRange(NamedTuple):
 
 
 def joined(works: list[TaskRange]) -> list[TaskRange]:
-    """Return the ranges in their order, merging each with the next if that starts where it ends."""
+    """Return the ranges in their given order, with consecutive ranges merged where they touch."""
     out: list[TaskRange] = []
     for work in works:
         if out and out[-1].stage == work.stage and out[-1].hi == work.lo:
@@ -251,7 +251,10 @@ class RangeSet:
         below `INDEX_MAX`. Each set therefore has only one accepted encoding.
         """
         if len(deltas) % 2 or len(deltas) > 2 * COMPACT_RANGES_MAX:
-            raise ValueError(f"{len(deltas)} numbers are no compact range set")
+            raise ValueError(
+                f"a compact range set needs an even count of at most {2 * COMPACT_RANGES_MAX} "
+                f"numbers, but this one has {len(deltas)}"
+            )
         found = cls()
         end = 0
         for at in range(0, len(deltas), 2):

@@ -32,8 +32,8 @@ MAGIC = b"g1"
 HAS_REFS = 1
 """The flag for a segment whose values refer to stored objects or files."""
 HAS_FILES = 2
-"""The flag for a segment whose last chunk is not a value, but lists the files that its tasks
-wrote.
+"""The flag for a segment whose last chunk holds no value. That chunk instead lists the files that
+the segment's tasks wrote.
 """
 ALIGNMENT = 64
 """The alignment of buffers. It is the size of a cache line, which NumPy and Arrow prefer."""

@@ -5,7 +5,8 @@ pass through such a folder, so it may need many gigabytes. TMPDIR is often a sma
 memory, so another location is used if it has much more free space.
 
 A process that is killed can't remove its folder. Each folder therefore holds a lock file, which the
-kernel unlocks when the process ends. Creating a new folder first removes all unlocked ones.
+kernel unlocks when the process ends. Before a new folder is created, all folders whose lock files
+are unlocked are removed.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ PREFIX: Final = "grid-"
 AMPLE_BYTES: Final = 16 << 30
 """The amount of free space above which all locations count as equally good."""
 FILE_BYTES: Final = 16 << 10
-"""The amount of space that one free inode counts as. A file system may run out of inodes first."""
+"""The number of free bytes that one free inode counts as. Inodes are counted because a file system
+may run out of them before it runs out of space.
+"""
 ALTERNATIVES: Final = "/tmp", "/var/tmp"
 """The locations that are tried after TMPDIR. The user's cache folder comes last, because it may be
 on a network drive.
@@ -121,8 +124,8 @@ def _free_bytes(place: str) -> int:
 def _remove(folder: str) -> None:
     """Remove a folder, including its read-only parts.
 
-    The lock file is removed last. If this process is killed halfway, a later one can then finish
-    the job.
+    The lock file is removed last. If this process is killed halfway, a later process can then still
+    recognize the folder as abandoned and remove the rest.
     """
     with contextlib.suppress(OSError, RecursionError):
         for parent, folders, _ in os.walk(folder):

@@ -26,8 +26,9 @@ USUAL: Final = 0o022
 
 
 def current() -> int:
-    """Return this process's umask. It changes briefly, so no other thread may be creating a
-    file.
+    """Return this process's umask.
+
+    Reading the umask changes it briefly, so no other thread may be creating a file during the call.
     """
     mask = os.umask(0o077)
     os.umask(mask)

@@ -68,9 +68,11 @@ Read = tuple[int, str, int, bool, tuple[str, ...]]
 bytes read, whether that is the whole blob, and the hex ids of the peers that store it.
 """
 RESERVED_BYTES = 1 << 44
-"""The amount that is added to a task's memory limit when the kernel enforces it. The kernel counts
-address space, of which allocators and threads reserve several times what they use, and Rust code
-aborts when a reservation fails. The peer separately limits the memory that the worker really uses.
+"""The amount that is added to a task's memory limit when the kernel enforces the limit.
+
+The kernel counts address space, and allocators and threads reserve several times as much address
+space as they use. Without this margin their reservations would fail, which aborts Rust code. The
+peer separately limits the memory that the worker really uses.
 """
 
 
@@ -172,12 +174,12 @@ class Setup(ToChild, tag=1, frozen=True):
     `workdir`.
     """
     inherited: bytes = b""
-    """Under plain `python job.py`, the encoded settings of the script's process, which workers
-    adopt.
+    """The script's process-wide settings, such as its warning filters, encoded for workers to
+    apply. This is used only under plain `python job.py`.
     """
     logged: bool = True
-    """True if the peer stores the text that tasks print. Otherwise the peer only shows the text of
-    long tasks while they run.
+    """True if the peer stores the text that tasks print. If it is false, the peer stores nothing,
+    and only displays the text of long-running tasks while they run.
     """
     unsent: str = ""
     """The path of a JSON file that lists the files next to the script that were not sent with the
@@ -204,8 +206,9 @@ class Setup(ToChild, tag=1, frozen=True):
 
 
 class Function(ToChild, tag=2, frozen=True):
-    """Sends a worker the pickled function numbered `fn` as the body, before the first `Run` of
-    it.
+    """Sends a worker the pickled function numbered `fn` as the body.
+
+    This message precedes the first `Run` that uses the function.
     """
 
     fn: int
@@ -383,8 +386,8 @@ class Printed(ToChild, tag=15, frozen=True):
     index: int
     """The task's number in that stage."""
     made_by: int
-    """The driver's own number for the stage. For a nested stage, it is the number of the driver's
-    stage from which the nested one descends.
+    """The driver's own number for the stage. For a nested stage, it is the number of the outermost
+    enclosing stage, which the driver created.
     """
 
 
@@ -526,7 +529,7 @@ class Print(FromChild, tag=29, frozen=True):
 class Waiting(FromChild, tag=30, frozen=True):
     """Reports that a worker's task has started (`blocked`) or stopped waiting for a nested stage.
 
-    The peer may run another task in its place while it waits.
+    While the task waits, the peer may use its slot to run another task.
     """
 
     blocked: bool
@@ -606,8 +609,8 @@ class CountSlots(FromChild, tag=39, frozen=True):
 
 
 class Need(FromChild, tag=61, frozen=True):
-    """Declares that the job uses an optional protocol feature. The reply comes once it may be
-    used.
+    """Declares that the job uses an optional protocol feature. The peer replies once the job may
+    use the feature.
     """
 
     id: int
@@ -617,7 +620,8 @@ class Need(FromChild, tag=61, frozen=True):
 class Resume(FromChild, tag=45, frozen=True):
     """Reports that the script has called `grid.resume`, which starts a loop with checkpoints.
 
-    If the loop has a saved checkpoint, `Reply.path` is a file with the body of the last one.
+    If the loop has saved checkpoints, `Reply.path` is a file with the body of its last `Checkpoint`
+    message.
     """
 
     id: int

@@ -96,8 +96,9 @@ def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
 def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
     """Hold a read lock on a byte range of a file. Raise OSError if the lock can't be taken.
 
-    The lock also conflicts with other locks of this same process. Plain POSIX locks never do that,
-    so the fallback takes no lock at all.
+    The lock must also conflict with other locks of this same process, which requires Linux's open
+    file description locks. Plain POSIX locks never conflict within a process, so on other systems
+    this function takes no lock at all.
     """
     # HAS_PROC confirms that this is Linux, whose layout of `struct flock` is used below.
     if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:

@@ -154,8 +154,10 @@ class Poll(TypedDict):
 
 
 class File(TypedDict):
-    """An output file of a job. It starts at byte `start` of a stored file of `whole` bytes, whose
-    hash is `blob`.
+    """An output file of a job.
+
+    Several output files may be packed into one stored file, whose hash is `blob` and whose size is
+    `whole`. This output file begins at byte `start` of that stored file.
     """
 
     name: str
@@ -214,9 +216,9 @@ def read(method: str, data: bytes) -> Any:
         _check_plain(found)
         msgspec.convert(found, _SHAPES[method])
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
-        raise CodecError(f"no answer to {method!r}: {error}") from None
+        raise CodecError(f"the answer to {method!r} is invalid: {error}") from None
     if method == "poll" and found["final"] and "outcome" not in found:
-        raise CodecError("an end without an outcome")
+        raise CodecError("the answer reports that the job has ended, but has no outcome")
     return list(filter(is_row, found)) if method == "jobs" else found
 
 

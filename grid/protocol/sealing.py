@@ -67,4 +67,4 @@ def _decrypt(data: bytes, key: bytes) -> bytes:
     try:
         return SecretBox(key).decrypt(data, _NONCE)
     except CryptoError:
-        raise RefusedError("that is not the job's key") from None
+        raise RefusedError("decryption failed: the key is not the job's key") from None

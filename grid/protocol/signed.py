@@ -134,7 +134,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     """
     stay_ms: int = 0
     """The time for which the receiver must not pass the tasks on. It is set when the receiver
-    already stores the data that the tasks read.
+    already stores the data that the tasks read, so that the tasks stay with their data.
     """
     probed: tuple[tuple[int, int, int], ...] = ()
     """The ranges (stage, lo, hi) whose results differed between machines under `--verify`. The
@@ -222,12 +222,12 @@ def check_declaration(signed: Signed, job: bytes, epoch: int, leader: PeerId) ->
     if declaration.job != job:
         raise RefusedError("the declaration belongs to another job")
     if declaration.epoch != epoch:
-        raise FencedError(f"the declaration is of epoch {declaration.epoch}, not {epoch}")
+        raise FencedError(f"the declaration is for epoch {declaration.epoch}, not {epoch}")
     if signer != leader:
         raise RefusedError("the declaration is not signed by the job's leader")
     if declaration.function_size > limits.FUNCTION_BYTES_MAX:
         raise RefusedError(
-            f"the function is over its bound: {declaration.function_size} bytes "
+            f"the function is too large: {declaration.function_size} bytes "
             f"(at most {limits.FUNCTION_BYTES_MAX})"
         )
     return declaration
@@ -243,11 +243,11 @@ def check_grant(
     """
     signer, grant = open_signed(signed, GRANT_DOMAIN, Grant)
     if signer != giver or grant.to != to:
-        raise RefusedError("the grant is not from its sender, or not for this peer")
+        raise RefusedError("the grant is not signed by its sender, or is not for this peer")
     if grant.job != job:
         raise RefusedError("the grant belongs to another job")
     if grant.epoch != epoch:
-        raise FencedError(f"the grant is of epoch {grant.epoch}, not {epoch}")
+        raise FencedError(f"the grant is for epoch {grant.epoch}, not {epoch}")
     covered: dict[int, list[tuple[int, int]]] = {}
     for segment in sorted(grant.segments, key=lambda s: (s.stage, s.first)):
         if (
@@ -255,10 +255,16 @@ def check_grant(
             or segment.first < 0
             or segment.first + segment.count > limits.TASKS_MAX
         ):
-            raise RefusedError(f"a segment without tasks: {segment.count} from {segment.first} on")
+            raise RefusedError(
+                f"a segment is empty or out of bounds: it has {segment.count} tasks, "
+                f"starting at task {segment.first}"
+            )
         ranges = covered.setdefault(segment.stage, [])
         if ranges and segment.first < ranges[-1][1]:
-            raise RefusedError(f"segments that overlap: {ranges[-1]} and one from {segment.first}")
+            raise RefusedError(
+                f"two segments overlap: one covers the tasks {ranges[-1]}, "
+                f"and the next starts at task {segment.first}"
+            )
         ranges.append((segment.first, segment.first + segment.count))
     works = [TaskRange(*work) for work in grant.works]
     for work in works:

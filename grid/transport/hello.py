@@ -36,8 +36,8 @@ BLOBS: Final = "blobs"
 JOIN: Final = "join"
 """The purpose of a connection on which a new machine exchanges its invite for a certificate."""
 KNOCK: Final = "knock"
-"""The purpose of a connection that only fetches a verdict, so that a revoked peer learns its
-status.
+"""The purpose of a connection that only fetches a `Verdict`, so that a peer can learn that its
+membership was revoked.
 """
 
 
@@ -81,7 +81,9 @@ class Verdict(codec.Struct, frozen=True):
     the others, or prove to a revoked peer that it was revoked.
     """
     proof: bytes = b""
-    """A signature that proves, for `Code.TWIN`, that another process holds the initiator's key."""
+    """For `Code.TWIN`, a signature that proves that another running process holds the initiator's
+    permanent key.
+    """
 
 
 class Code:
@@ -193,9 +195,9 @@ class Credentials:
         try:
             certificate = self.check(hello.chain)
         except MembershipError as error:
-            raise NotAMember(f"the other end is no member of this grid: {error}") from error
+            raise NotAMember(f"the other end is not a member of this grid: {error}") from error
         if certificate.key != hello.public:
             raise NotAMember(
-                "the other end is no member of this grid: it showed someone else's certificate"
+                "the other end is not a member of this grid: it showed someone else's certificate"
             )
         return certificate

@@ -149,8 +149,8 @@ class Link:
     def wake_waiters(self) -> None:
         """Wake the tasks that wait for a message or for the link's end.
 
-        The owner calls this method after it has dropped the link, so that those tasks cannot pick
-        it again.
+        The owner must first remove the link from its own tables. Otherwise the woken tasks could
+        choose this dead link again.
         """
         self.inbox.close(PeerUnreachable(self.channel.peer, self.why))
         self.ended.set()

@@ -1,4 +1,4 @@
-"""Passes the traffic that the mesh receives from other peers to the daemon's `MeshHandler`.
+"""Passes the traffic from this peer's connections (its mesh) to the daemon's `MeshHandler`.
 
 An unexpected exception in the handler is logged and affects only the peer whose traffic caused it.
 If the handler fails on a message, that peer's connection is closed. If it fails on a request, only
@@ -75,14 +75,14 @@ class Service:
             yield
         except Exception as error:
             self.fault(remote.id, error)
-            self._lose(remote, link, "this peer failed on a message of it")
+            self._lose(remote, link, "this peer failed to handle a message from the other end")
 
     def fault(self, peer: PeerId, error: Exception) -> None:
         """Count and log an unexpected exception that occurred while handling traffic from
         `peer`.
         """
         self._counters["handler_faults"] += 1
-        log_fault(f"what peer {peer.hex()[:8]} sent", error)
+        log_fault(f"a message from peer {peer.hex()[:8]}", error)
 
     async def answer(self, peer: PeerId, message: bytes) -> bytes:
         """Return the answer to a request. Raises RemoteError."""
@@ -127,6 +127,6 @@ def check_size(message: bytes) -> None:
     """Raise ValueError for a message that is too long."""
     if len(message) > MESSAGE_BYTES_MAX:
         raise ValueError(
-            f"a message of {len(message)} bytes: "
-            f"at most {MESSAGE_BYTES_MAX} are allowed, use a blob"
+            f"the message has {len(message)} bytes, but "
+            f"at most {MESSAGE_BYTES_MAX} are allowed: use a blob"
         )

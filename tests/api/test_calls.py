@@ -103,7 +103,7 @@ def test_map_needs_an_iterable(peer: FakePeer) -> None:
         grid.map(square)
     with pytest.raises(TypeError, match="not iterable"):
         grid.map(square, 3)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="something to call"):
+    with pytest.raises(TypeError, match="needs a callable"):
         grid.map(3, [1])  # type: ignore[arg-type]
 
 

@@ -108,7 +108,7 @@ def test_declaration_of_another_job_or_epoch() -> None:
 
 def test_function_over_its_bound() -> None:
     large = msgspec.structs.replace(DECLARATION, function_size=limits.FUNCTION_BYTES_MAX + 1)
-    with pytest.raises(RefusedError, match="bound"):
+    with pytest.raises(RefusedError, match="too large"):
         check_declaration(sign(large, DECLARATION_DOMAIN, LEADER), JOB, EPOCH, LEADER.id)
 
 

@@ -1,4 +1,4 @@
-"""Detects that the objects which a function or class uses have changed since it was sent to
+"""Detects changes to the objects that a function or class uses, made after it was sent to the
 workers.
 
 `grid.submit` sends a function once for a whole series of calls, together with the globals, closure
@@ -142,7 +142,8 @@ class Captures:
         self._attributes.append((attributes, len(attributes)))
         self._note(attributes).update(attributes)
         for name, value in attributes.items():
-            # Python's own bookkeeping attributes are not changed in place.
+            # Python's own bookkeeping attributes are not changed in place, so their contents need
+            # not be compared.
             if name[:2] != "__" and name != "_abc_impl":
                 yield f"attribute {name!r}", value
 
@@ -182,7 +183,8 @@ class Captures:
             return True
         self._compared += sum(map(len, self._before))
         if self._compared > COMPARED_BYTES_WARN:
-            # This value keeps the warning from being repeated.
+            # The count can never reach the limit again from this value, so the warning is not
+            # repeated.
             self._compared = -sys.maxsize
             self._warn()
         return False
@@ -194,10 +196,10 @@ class Captures:
         ]
         size, description = max(sizes, default=(0, "the callable"))
         warn(
-            f"{description} has {size / 1e6:.0f} MB, which are compared at each submit, "
-            "for they may have changed: "
+            f"{description} has {size / 1e6:.0f} MB, which are compared at each submit "
+            "to detect changes: "
             "pass it through grid.put(...) and give the function the Ref as an argument, "
-            "or use grid.map, which takes it once",
+            "or use grid.map, which pickles it only once",
         )
 
     def _dump(self, thing: Any) -> list[Any]:

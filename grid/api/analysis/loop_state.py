@@ -65,9 +65,9 @@ class LoopState:
             if state is None
             else {name for name, value in values.items() if value is state}
         )
-        # These statements have not run yet. A statement that mentions restored state makes all of
-        # its variables count as restored. For the other statements, we know the value that a
-        # variable will have only if it is assigned a literal.
+        # The statements between `resume` and the loop have not run yet, so we predict their effect.
+        # If a statement mentions restored state, all of its variables count as restored. If any
+        # other statement assigns a variable, we can predict the value only if it is a literal.
         for statement in before:
             uses = list(_uses(statement))
             if statement is before[0] or _mentions(statement, restored):

@@ -22,8 +22,8 @@ from grid.platform import appends
 PATHS_MAX: Final = 1_000_000
 """The most paths that are recorded for one task. A job can't return more files than this."""
 WAS_EMPTY: Final = 1 << 40
-"""An extra open flag, which means that the file was absent or empty when it was first opened for
-appending.
+"""A flag of our own that is combined with the `os.O_*` flags. It means that the file was absent or
+empty when it was first opened for appending.
 """
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
@@ -37,10 +37,13 @@ is ignored.
 """
 
 opened: dict[str, tuple[int, int]] = {}
-"""Maps each absolute path to the flags of its first open for writing, and of all opens combined."""
+"""Maps each absolute path to a pair: the flags of its first open for writing, and the union of the
+flags of all such opens.
+"""
 missing: set[str] = set()
-"""The absolute paths where the task looked for a file and found none. A file that the task then
-writes there is treated as changed in place, because its contents may depend on that answer.
+"""The absolute paths where the task looked for a file and found none. If the task then writes such
+a file, the contents may depend on the file's absence. The file is therefore treated as if the task
+had read and modified it.
 """
 read_first: set[str] = set()
 """The absolute paths that were opened for reading before any write. They are used only if inotify
@@ -92,7 +95,8 @@ def note_modes(root: str, spool: str) -> None:
 def complete() -> None:
     """Add the appends that the kernel has reported to `opened`.
 
-    Entries from Python's own calls are more precise, so they are kept.
+    Entries that were recorded from Python's own calls are more precise, so they are not
+    overwritten.
     """
     for path in appends.take(_log) if _log else ():
         opened.setdefault(path, (_MODE_FLAGS["a"] | WAS_EMPTY, _MODE_FLAGS["a"]))

@@ -60,11 +60,13 @@ of the remaining allowance, so that smaller files still fit afterwards.
 SMALL_BYTES: Final = 4 << 10
 """The size up to which a file is always sent in full, without counting against any limit."""
 REPEATED_BYTES_MAX: Final = 1 << 30
-"""The total number of bytes that one sandbox may send although another result has already included
-them. Without a limit, a shared file would be sent once for each worker.
+"""The limit on the bytes that one sandbox sends again after an earlier result has included them.
+Without a limit, a shared file would be sent once for each worker.
 """
 HELD_MAX: Final = 1000
-"""The most paths that one task can hold. The kernel keeps locks in a list, so many are slow."""
+"""The most paths that one task can hold. The kernel keeps locks in a list, so locking becomes slow
+when there are many.
+"""
 _CACHES: Final = (
     r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg"
     r"|(hsperfdata|torchinductor)_.*|(ompi|pmix)\..*"
@@ -85,7 +87,9 @@ class Version(NamedTuple):
     number: int
     """The version number, which increases within a sandbox. It is an offset in the journal."""
     base: int
-    """The number of the version since which the file has only been appended to."""
+    """The number of the last version that rewrote the file. All later versions only appended to
+    it.
+    """
     size: int = -1
     """The file's size in bytes, or -1 if the file was removed."""
     start: int = 0
@@ -143,8 +147,8 @@ class Private:
                     left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
 
     def _is_own(self, path: str) -> bool:
-        """Return False for a mount, a known cache, or a hidden folder that the job hasn't
-        claimed.
+        """Return False for a mount, a known cache, or a hidden folder that the job's own code has
+        never named (see `claim`).
         """
         name = os.path.basename(path)
         if path in self.sandbox.mounted or re.fullmatch(_CACHES, name):
@@ -210,9 +214,10 @@ class Journal:
         return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600)
 
     def hold(self, path: str) -> None:
-        """Mark `path` as the running task's, so that other workers don't send it.
+        """Mark `path` as held by the running task, so that other workers don't send it.
 
-        The task may yet remove the file. A path that ends in "/" marks a folder with its contents.
+        The file may be a scratch file that the task removes before it ends. A path that ends in "/"
+        marks a folder with its contents.
         """
         # A forked child never calls `take`, so it would not release its locks.
         if len(self._held) < HELD_MAX and os.getpid() == self._pid:
@@ -243,10 +248,11 @@ class Journal:
         return True
 
     def skip(self) -> None:
-        """Discard the events from the time when this worker was idle, before it starts a task.
+        """Discard the file system events from this worker's idle time. Call this before a task
+        starts.
 
         The script or other workers made those changes. Events are kept for files that this worker
-        may write too.
+        may be writing too.
         """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):
@@ -295,8 +301,8 @@ class Journal:
     def _is_free(self, path: str) -> bool:
         """Return True if this worker's task may have written `path`.
 
-        That is ruled out only if another task holds the path or a folder around it, and this worker
-        has no claim of its own.
+        The result is False only if another task holds the path or a parent folder, and nothing
+        shows that this worker uses the path too.
         """
         if self._is_mine(path):
             return True
@@ -342,8 +348,9 @@ class Journal:
             if reported is not None and reported.base == new.base and new.size > SMALL_BYTES
             else 0
         )
-        # `data` has only the bytes that no result has included. If the allowance permits, add the
-        # bytes that only other workers have sent, because their results may be discarded.
+        # `data` has only the bytes that no result has included. Bytes that only other workers have
+        # sent could be lost, because those workers' results may be discarded. We therefore add them
+        # if the allowance permits.
         sent_bytes = len(data)
         repeated_bytes = new.size - start - sent_bytes
         if new.checksum >= 0 and 0 < repeated_bytes <= max(SMALL_BYTES, self._repeat_bytes // 4):

@@ -6,8 +6,8 @@ can't open, and a scraper skips a page that it can't fetch. The job would then s
 different result than on the user's machine, and nothing would say why.
 
 Libraries also probe for files and hosts on their own, which should not cause warnings. A path
-therefore counts only if the job's own code opens it or has passed it to a library. A host name
-doesn't count if a library looks it up while being imported.
+therefore is reported only if the job's own code opens it or has passed it to a library. A host name
+is not reported if a library looks it up while being imported.
 """
 
 from __future__ import annotations

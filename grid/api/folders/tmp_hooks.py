@@ -42,8 +42,9 @@ def guard(setup: wire.Setup) -> None:
 def _before_removal(call: patches.Call) -> None:
     """Arrange for a removal to be recorded once it succeeds.
 
-    Removing a file that exists only on other machines succeeds too, and keeps that file from being
-    returned.
+    A task may have left the file on another machine, so that it doesn't exist on this one. We then
+    suppress the `FileNotFoundError` and record the removal, so that the file is not returned to the
+    user.
     """
     path = call.path()
     is_elsewhere = outside_writes.current.elsewhere(path)
@@ -60,9 +61,10 @@ def _before_removal(call: patches.Call) -> None:
 
 
 def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
-    """Record that the task uses the folder, and claim a hidden one if the job's code named it.
+    """Record that the task uses the folder. If the folder is hidden and the job's code named it,
+    mark it as the job's own.
 
-    Hidden folders that are not claimed are assumed to belong to libraries and are not returned.
+    Other hidden folders are assumed to belong to libraries, and are not returned to the user.
     """
     path = call.path()
     outside_writes.current.use_folder(path)
@@ -83,7 +85,7 @@ def _after_mkdir(call: patches.Call) -> None:
 
 
 def _after_open(call: patches.Call) -> None:
-    # `tempfile` creates its files with O_EXCL.
+    # `tempfile` creates its files with O_EXCL, so this flag identifies likely scratch files.
     if call.error is None and call.argument(1, "flags") & os.O_EXCL:
         outside_writes.current.hold(call.path())
 
@@ -105,7 +107,7 @@ def _path(word: str) -> str:
 
 def _words(command: Any) -> Iterator[str]:
     """Yield the words of a command, including those of a script that is passed to `sh -c`."""
-    # Reading an iterator here would leave nothing for Popen.
+    # Skip a command that is an iterator, because consuming it would leave nothing for Popen.
     if isinstance(command, Iterator):
         return
     if isinstance(command, str | bytes | os.PathLike):

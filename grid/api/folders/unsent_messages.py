@@ -1,8 +1,8 @@
 """Adds advice to errors about missing files and modules in a submitted job.
 
 A job sees only the files that were sent with it. If a script works on the user's machine but can't
-find a file on the grid, that file was most likely not sent. The driver and the workers call
-`explain` on uncaught exceptions to add a note that says how to send the file.
+find a file on the grid, that file was most likely not sent. The script's process and the workers
+call `explain` on uncaught exceptions to add a note that says how to send the file.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ def is_session(setup: wire.Setup) -> bool:
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
     if any(part.startswith(".") and part.strip(".") for part in path.split("/")):
-        return "was not sent with the job: files whose names begin with a dot never are"
+        return "was not sent with the job: files whose names begin with a dot are never sent"
     if is_session(setup):
         return (
-            f"is not on peer {setup.name}: files stay with the session, "
-            "so give tasks what is in them"
+            f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
+            "so pass their contents to the tasks"
         )
     script = os.path.relpath(setup.script, setup.workdir)
     return (
@@ -54,7 +54,8 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
 def explain(error: BaseException, setup: wire.Setup) -> None:
     """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
     if not setup.script or not setup.peer.strip("0"):
-        # This is the user's own process, which sees all of the user's files.
+        # Without a script or a real peer id, the job runs in the user's own folders, where no file
+        # can be missing because it wasn't sent.
         return
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())
@@ -79,8 +80,8 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     if isinstance(error, ModuleNotFoundError) and error.name:
         top = error.name.partition(".")[0]
         how = (
-            f"a module beside the script goes along with --file {top}.py, "
-            f"a package with --with {top}"
+            f"send a module beside the script with --file {top}.py, "
+            f"or install a package with --with {top}"
         )
         return f"{top} was not sent with the job: {how}"
     if not isinstance(error, OSError) or not (
@@ -92,7 +93,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         return (
             ""
             if "--file" in str(error)
-            else "a file that was not sent with the job? grid submit --file sends it"
+            else "if the file was not sent with the job, send it with grid submit --file"
         )
     text = os.fsdecode(name)
     if _is_program(error, text):
@@ -102,11 +103,11 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
         os.path.abspath(setup.code or setup.workdir) + "/"
     ):
         how = (
-            "use a relative path: what lies beside the script is sent, "
-            "and what is written there comes home"
+            "use a relative path, because files beside the script are sent with the job "
+            "and files written there are returned to you"
         )
         if is_session(setup):
-            how = "files stay with the session, so use grid:// (grid put PATH grid://)"
+            how = "grid.connect() doesn't send your files, so use grid:// (grid put PATH grid://)"
         state = (
             "out of reach"
             if setup.sandbox is not None and sandbox_messages.hides(text, setup.sandbox)

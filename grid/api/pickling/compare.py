@@ -75,8 +75,8 @@ class Comparer:
         """Queue a received message if it is a `Compare`, and ignore any other message."""
         if type(message) is wire.Compare:
             self._asked.put((message, body))
-            # The thread starts only on demand. A script may count its threads, and it should see
-            # the same number as in its first run.
+            # The thread starts only on demand. A restarted script may count its threads, and should
+            # see the same number as in its first run, in which nothing was compared.
             if self._thread is None:
                 self._thread = threading.Thread(
                     target=self._answer, name="grid-comparer", daemon=True

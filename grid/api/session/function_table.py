@@ -67,7 +67,7 @@ class Functions:
         name = function_name(function)
         if len(data) > CAPTURED_BYTES_WARN:
             warn(
-                f"{name} captures {len(data) / 1e6:.0f} MB that travel with it to every worker: "
+                f"{name} captures {len(data) / 1e6:.0f} MB, which are sent to every worker: "
                 "pass large data through grid.put(...) and give the function the Ref as an "
                 "argument",
             )

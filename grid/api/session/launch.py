@@ -56,7 +56,10 @@ class Embedded(NamedTuple):
     setup: wire.Setup
 
     def stop(self) -> None:
-        """Wait for the child to exit, and kill it if it takes too long. Close the channel first."""
+        """Wait for the child to exit, and kill it if it takes too long.
+
+        The caller must close the channel first, because that makes the child exit.
+        """
         # A child that was killed by a signal could not remove its temporary folder.
         if _stop(self.process) < 0:
             from grid.ipc.temporary import remove_abandoned
@@ -106,7 +109,7 @@ def start() -> Embedded:
         status = _stop(started)
         if isinstance(setup, wire.Broken):
             raise GridError(setup.reason)
-        advice = "stderr says why" if status == EXIT_HEADER else "look with: grid doctor"
+        advice = "stderr says why" if status == EXIT_HEADER else "to find out why, run grid doctor"
         raise GridError(f"the embedded grid did not start (exit status {status}): {advice}")
     return Embedded(started, channel, setup)
 
@@ -114,7 +117,8 @@ def start() -> Embedded:
 def _own_python() -> str:
     """Return the interpreter for the embedded grid.
 
-    Under `grid run`, the script's environment may have other versions of our dependencies.
+    Under `grid run`, the script's environment may have other versions of our dependencies, so we
+    use the interpreter that the file `OWN_PYTHON` names.
     """
     try:
         with open(os.path.join(sys.prefix, OWN_PYTHON), encoding="utf-8") as file:
@@ -145,7 +149,8 @@ def greet(channel: Channel) -> wire.Setup | None:
 
 
 def _first_message(channel: Channel) -> object:
-    # Even if the other side has closed the socket, it may have sent the reason first.
+    # If the other side has already closed the socket, it may have sent the reason first. We
+    # therefore ignore a failure to send, and still try to read.
     with contextlib.suppress(ChannelClosed):
         channel.send(wire.Ready(os.getpid(), platform.python_version()))
     try:

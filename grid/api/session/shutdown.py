@@ -1,11 +1,12 @@
 """Finishes the script's calls and closes its session when the process exits.
 
 After a script's last line, Python waits for its other threads, runs its exit handlers, and flushes
-its streams. The threads and handlers may still use the grid. `import grid` therefore registers an
-early exit handler, which runs after the script's own handlers and calls `finish`. This happens both
-in a plain `python job.py` and in a script that was started with `grid submit`.
+its streams. The threads and handlers may still use the grid. Exit handlers run in reverse order of
+registration, so the handler that `import grid` registers runs after the script's own. That handler
+calls `finish`, both in a plain `python job.py` and in a script that was started with `grid submit`.
 
-If work is lost at this point, the process exits with status 120.
+If `finish` is interrupted or fails, calls or files may be lost, so the process exits with status
+120.
 """
 
 from __future__ import annotations

@@ -97,7 +97,7 @@ class Process:
         self.touched: Callable[[], object] = int
         """A callback that runs whenever a patched setter is called. The default does nothing."""
         self._version = 0
-        """A counter of possible changes to any setting. `_versions` counts them for each
+        """A counter of possible changes to any setting. `_versions` has a separate counter for each
         setting.
         """
         self._table = dict(TABLE)
@@ -148,8 +148,8 @@ class Process:
     def begin_elsewhere(self) -> None:
         """Record the baseline in a process whose workers inherit nothing, as under `grid.connect`.
 
-        The workers' defaults are unknown, so most settings are always sent. The environment is
-        compared with the one that this process started with.
+        The workers' defaults are unknown, so most settings are always sent. For the environment
+        variables, the baseline is the environment with which this process started.
         """
         self.begin()
         self._base |= dict.fromkeys(
@@ -182,7 +182,8 @@ class Process:
         self._sample()
         self._assigned = frozenset(target.name for target in assigned())
         self._assigns_imported = any(target.imported for target in assigned())
-        # A worker replaces its `__main__` module after it has started.
+        # Fetch the names again, because a worker replaces its `__main__` module after it has
+        # started.
         self._names = vars(sys.modules["__main__"]).keys()
         return self._state()
 
@@ -374,7 +375,7 @@ class Process:
                     self._table[name].apply(value)
                 except Exception as error:
                     raise GridError(
-                        f"this machine can't give the task its script's {name}: {error}"
+                        f"this machine can't apply the script's {name} to the task: {error}"
                     ) from error
                 finally:
                     self._changed(name)
@@ -395,8 +396,8 @@ class Process:
                 # read the old value and take it for current.
                 if name in SYSTEM_SETTINGS or name in PYTHON_SETTINGS:
                     patches.observe(path, after=functools.partial(self._set, name))
-                # Libraries search the stack for their caller. `notify` leaves no frame of ours
-                # there.
+                # Some libraries search the stack for their caller, so their setters are patched
+                # with `notify`, which adds no frame to the stack.
                 else:
                     patches.notify(path, functools.partial(self._set, name))
 

@@ -3,12 +3,14 @@
 Each such option is called a switch. `process.py` treats all switches together as one setting, which
 a caller sends with its functions and a worker applies.
 
-Changes to most settings are detected by patching their setters. That isn't possible here, because
-these libraries' compilers recognize the setters by identity. Once a script has imported one of the
-libraries, its switches are therefore read at every call.
+Changes to most settings are detected by patching their setters. That isn't possible for switches,
+because compilers such as PyTorch's recognize the setters by identity and would not recognize a
+wrapper. Once a script has imported one of the libraries, its switches are therefore read at every
+call.
 
 A worker resets only the switches that it has set for a caller. Any other switch may have been set
-by a package during its import, which would not happen a second time.
+by a package during its import. A package is imported only once, so resetting such a switch would
+lose the value for good.
 """
 
 from __future__ import annotations

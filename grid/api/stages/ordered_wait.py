@@ -72,7 +72,9 @@ def wait(
 def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[Any]:
     """Yield futures like `concurrent.futures.as_completed`, strictly in the order of completion.
 
-    The standard function is used if any future is not the grid's, or has `waits_in_session` set.
+    The standard function is used if any future is not the grid's. It is also used if a future has
+    `waits_in_session` set, because a thread that simply sleeps on such a future might never be
+    woken.
     """
     futures = set(fs)
     if not all(

@@ -29,8 +29,9 @@ class Results(dict[Any, Any]):
     """
 
     def __init__(self) -> None:
-        # Count the keys of each Ref by the Ref's identity. An alias shares the Ref of its target,
-        # whereas a different result with equal content has a Ref of its own.
+        # `_keys` counts how many keys share each Ref, by the Ref's `id`. A key that is an alias of
+        # another key shares that key's Ref. An unrelated result with equal content has its own Ref,
+        # and is counted separately.
         self._keys: Counter[int] = Counter()
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []

@@ -82,7 +82,8 @@ def sql(text: str, /, **tables: Any) -> Result:
     for frugal in (False, True):
         try:
             return _run(text, found, frugal)
-        # Rust aborts the process when an allocation fails, so a dead worker may mean the same.
+        # Rust aborts the process when an allocation fails, so a dead worker may also have run out
+        # of memory.
         except (MemoryError, grid.WorkerDied) as error:
             cause = error
     what = (
@@ -130,7 +131,7 @@ def _check_installed() -> None:
         version = ""
     if not version.startswith(f"{DATAFUSION}."):
         run = (
-            f"grid run {sys.argv[0]} (which brings it along), or "
+            f"grid run {sys.argv[0]} (which installs it), or "
             if sys.argv[0].endswith(".py")
             else ""
         )
@@ -211,11 +212,12 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
 def _suits_threads(tables: Mapping[str, Table]) -> bool:
     """Return whether to run the query in the threads of one task, instead of in stages.
 
-    That is faster for small tables when the script is on no grid and uses only this machine,
-    because threads exchange rows without files.
+    Threads exchange rows without files, so they are faster if the tables are small and the script
+    uses only this machine.
     """
     size = sum(file.size for table in tables.values() for file in table.files)
-    # If the script is on no grid, this starts one in this process, which `is_embedded` reports.
+    # If the script is not connected to a grid, `current` starts a private one on this machine. Only
+    # then can `is_embedded` report that such a grid is in use.
     current()
     return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
 

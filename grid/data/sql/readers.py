@@ -31,8 +31,8 @@ from grid.data.sql.table import plain
 BLOCK_BYTES = 2 << 20
 """The number of bytes that are parsed at once. No row of a CSV file may be longer."""
 TRIED_ROWS = 16
-"""The number of values on which a type is tried first, because a failing cast of a block is
-slow.
+"""The number of values on which a type is tried before the whole column is cast. A cast that fails
+on a whole block is slow.
 """
 DELIMITERS = "\t;,|"
 """The candidates for a CSV delimiter. The earlier one wins a tie, so `name;price, net` uses `;`."""
@@ -279,7 +279,7 @@ def _inferred(texts: Any) -> Any:
     if texts.null_count == len(texts):
         return pa.nulls(len(texts))
     bare = _trimmed(texts)
-    # A column that has only markers remains text, since "NA" may mean North America.
+    # A column that has only markers from `MISSING` remains text, since "NA" may mean North America.
     if not len(first := bare.drop_null()[:TRIED_ROWS]):
         return texts
     times = [

@@ -1,7 +1,8 @@
 """The Kafka source of `grid.windows`. Each read is a task that uses the package confluent-kafka.
 
 The offsets are never committed to the broker. They are saved in the job's checkpoint together with
-the windows, so after a failure the offsets and the windows always agree.
+the aggregates of the unfinished time windows. After a failure, the offsets therefore always match
+those aggregates.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
     parts = urlsplit(url)
     topic = parts.path.strip("/")
     if not parts.netloc or not topic:
-        raise ValueError("a Kafka source is written kafka://HOST:PORT/TOPIC")
+        raise ValueError("a Kafka source must have the form kafka://HOST:PORT/TOPIC")
     try:
         client = importlib.import_module("confluent_kafka")
     except ModuleNotFoundError:

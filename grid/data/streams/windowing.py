@@ -64,7 +64,8 @@ class Cell:
     firsts: int
     """The number of these events that belong to no earlier window.
 
-    Windows may overlap, and this number lets a late event be counted only once.
+    Windows may overlap, so an event may be too late for several. To count such an event only once,
+    we count it in its first window.
     """
     value: Any
 

@@ -1,15 +1,15 @@
 """Signs and verifies announcements, in which a job's leader reports the job's state to all peers.
 
-Other peers forward announcements, so the receiver must check that the leader really signed one. The
-first leader is the peer that submitted the job, and its key is in the job's signed description (the
-spec).
+Other peers forward announcements, so the receiver must check that the leader really signed them.
+The first leader is the peer that submitted the job, and its key is in the job's signed description
+(the spec).
 
-Any later leader was elected by the job's replicas, the peers that store its log. Its announcements
-include a leader proof, which holds the signatures of a majority of those replicas. At least one
-signer must already be known here as a replica. Alternatively, the leader can prove that it is one
-with its lineage, a chain of signatures that leads back to the spec.
+Any later leader was elected by the job's replicas, the peers that store its log. Such a leader's
+announcements include a leader proof, which holds the signatures of a majority of those replicas.
+The receiver must already know at least one signer as a replica. Alternatively, the leader can prove
+that it is a replica by sending its lineage, a chain of signatures that leads back to the spec.
 
-Signatures cannot show that the listed replicas are the current ones. For that,
+Signatures cannot show that the listed replicas are the current ones. To check that,
 `grid.peer.jobs.leader_check` asks the replicas that this peer knows.
 """
 
@@ -30,7 +30,9 @@ from grid.protocol.messages import Announcement
 
 ANNOUNCEMENT_DOMAIN: Final = "grid/news/1"
 NAME_BYTES_MAX: Final = 32
-"""The longest name of a branch, which is one history of a job's log (see `branches.py`)."""
+"""The longest name of a branch. A branch is a separate continuation of a job's log, which is
+started when most replicas are unreachable (see `branches.py`).
+"""
 
 
 def _signed(announcement: Announcement) -> bytes:
@@ -72,7 +74,9 @@ def sign_announcement(announcement: Announcement, leader: Identity) -> Announcem
 
 
 def is_first(announcement: Announcement) -> bool:
-    """Return whether the announcement is from the job's first epoch, which its submitter leads."""
+    """Return whether the announcement is from the job's first epoch (term of leadership), in which
+    the submitter is the leader.
+    """
     return announcement.epoch == 1 and not announcement.branch.name
 
 
@@ -92,7 +96,7 @@ def check_announcement(
     _check_branch(announcement.branch)
     if is_first(announcement):
         if announcement.leader != first_leader(spec):
-            raise RefusedError("the announcement names another leader than the job has")
+            raise RefusedError("the announcement's leader is not the job's first leader")
         verify(spec.submitter, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)
         return
     if announcement.epoch < 1 or not announcement.proof.voters:
@@ -131,7 +135,9 @@ def _check_branch(branch: Branch) -> None:
             f"to {max(map(len, names))} bytes (at most {NAME_BYTES_MAX})"
         )
     if path(branch)[0] or branch.name in branch.ancestors:
-        raise RefusedError("a branch that doesn't come from the root, or that comes from itself")
+        raise RefusedError(
+            "the branch doesn't descend from the job's root log, or is its own ancestor"
+        )
 
 
 def leadership(announcement: Announcement) -> tuple[bytes, int, bytes]:

@@ -49,7 +49,9 @@ class NeedTable:
         known = self.of(spec)
         needs = tuple(dict.fromkeys((*known, *names)))
         if len(needs) > features.NEEDS_MAX:
-            raise RefusedError(f"a job may need {features.NEEDS_MAX} features, not {len(needs)}")
+            raise RefusedError(
+                f"a job may need at most {features.NEEDS_MAX} features, not {len(needs)}"
+            )
         if needs != known:
             self._needs[spec.submitter, spec.nonce] = needs
             if len(self._needs) > JOBS_MAX:

@@ -38,13 +38,13 @@ OPEN = "; if the script writes it: close it before the call"
         (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv job.py{OPEN}"),
         (
             lambda: os.stat(".env"),
-            ".env was not sent with the job: files whose names begin with a dot never are",
+            ".env was not sent with the job: files whose names begin with a dot are never sent",
         ),
         (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
         (
             lambda: os.stat("/nowhere/a.csv"),
-            "/nowhere/a.csv is not on peer red: use a relative path: what lies beside the script is sent, and what is written"
-            " there comes home",
+            "/nowhere/a.csv is not on peer red: use a relative path, because files beside the"
+            " script are sent with the job and files written there are returned to you",
         ),
         (
             lambda: subprocess.run(["nosuchprogram"]),
@@ -52,8 +52,8 @@ OPEN = "; if the script writes it: close it before the call"
         ),
         (
             lambda: importlib.import_module("nosuch.part"),
-            "nosuch was not sent with the job: a module beside the script goes along with --file nosuch.py, a package with"
-            " --with nosuch",
+            "nosuch was not sent with the job: send a module beside the script with"
+            " --file nosuch.py, or install a package with --with nosuch",
         ),
         (lambda: int("x"), ""),
     ],
@@ -74,7 +74,8 @@ def test_session_has_no_command_to_type() -> None:
     error = FileNotFoundError(2, "No such file or directory", "a.csv")
     unsent_messages.explain(error, msgspec.structs.replace(SETUP, script=f"{DESK}/session"))
     assert error.__notes__ == [
-        "a.csv is not on peer red: files stay with the session, so give tasks what is in them"
+        "a.csv is not on peer red: grid.connect() doesn't send your files, "
+        "so pass their contents to the tasks"
     ]
 
 

@@ -26,26 +26,28 @@ SETTINGS = {
     "sql_parser.default_null_ordering": "nulls_last",
     "sql_parser.enable_subquery_sort_elimination": False,
     "sql_parser.recursion_limit": 200,
-    # Avoid Arrow's string view types. Even a few such values would drag their whole buffers into
-    # the files that tasks exchange.
+    # Avoid Arrow's string view types. A view points into a large shared buffer, and even a few
+    # views would cause the whole buffer to be written to the files that tasks exchange.
     "sql_parser.map_string_types_to_utf8view": False,
     "execution.parquet.schema_force_view_types": False,
-    # With work stealing, a partition would read files that belong to other partitions.
+    # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
     "optimizer.enable_round_robin_repartition": False,
 }
 SPLIT = {
-    # A dynamic filter would be filled by an operator that runs in another process.
+    # A dynamic filter gets its values from another operator, which may run in another process.
     "optimizer.enable_dynamic_filter_pushdown": False,
-    # The value of a scalar subquery would also be computed in another process.
+    # The same holds for a scalar subquery, whose value may be computed in another process.
     "optimizer.enable_physical_uncorrelated_scalar_subquery": False,
-    # DataFusion would replace a union with an interleave, whose inputs must know their
-    # partitioning.
+    # Otherwise DataFusion would replace a union with an interleave operator, which requires its
+    # inputs to declare how they are partitioned.
     "optimizer.prefer_existing_union": True,
     # Sort pushdown changes a scan in ways that the serialized plan doesn't fully record.
     "optimizer.enable_sort_pushdown": False,
 }
-"""The settings for a plan that will be cut into stages. Without them it could return wrong rows."""
+"""The settings for a plan that will be cut into stages, which are parts that run in separate tasks.
+Without these settings, such a plan could return wrong rows.
+"""
 FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 """The settings for retrying a query that ran out of memory.
 

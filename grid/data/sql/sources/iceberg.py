@@ -112,7 +112,7 @@ def _current(files: Files) -> str:
     # Numbers repeat if a commit lost a race with another, or if the table was created again.
     if len(latest) != 1 or list(numbers.values()).count(0) > 1:
         raise ValueError(
-            "only its catalog knows its current metadata. Name the file: "
+            "only its catalog knows which metadata file is current. Name that file: "
             "TABLE/metadata/NAME.metadata.json"
         )
     return latest[0]
@@ -139,8 +139,8 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
 def _is_read_by_name(metadata: Any) -> bool:
     """Return whether the data files can safely be read by their column names.
 
-    That requires that each name has always belonged to the same column with the same type, and that
-    a column which a file lacks is null.
+    There are two conditions. Each name must always have belonged to the same column, with the same
+    type. And no column may have a default value, because our queries read a missing column as null.
     """
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}

@@ -49,10 +49,11 @@ class Postgres:
         return f"{self.place.path}/{self.place.table}"
 
     def tags(self) -> tuple[str, ...]:
-        """Return the tags that a peer must have in order to connect to this database.
+        """Return the tags (labels of machines) that a peer needs in order to connect to this
+        database.
 
-        If the URL names a secret, the peer must have that secret. If it names none, or if the host
-        is local, the peer must be on the machine where the user wrote the URL.
+        If the URL names a secret, the peer must have that secret. If the URL names no secret, or if
+        its host is local, the peer must be on the machine where the user wrote the URL.
         """
         options = self.place.options
         tags = [f"secret:{options['secret']}"] if "secret" in options else []
@@ -86,7 +87,7 @@ class Postgres:
                     f"reading {self} needs grid submit --network, or grid.connect(network=True)"
                 ) from None
             if setup.sandbox and not secrets.folder(home).exists():
-                how = f"There, type: grid trust {setup.origin[:16]}"
+                how = f"On that machine, type: grid trust {setup.origin[:16]}"
                 raise SqlError(
                     f"{setup.name} shows its secret {name} only to machines that it trusts. {how}"
                 ) from None
@@ -115,7 +116,7 @@ class Postgres:
                     column: _column(quoted(column), kind) for _, column, kind in rows
                 }
         raise SqlError(
-            f"{self.place.path} has no table {self.place.table}. In another schema, "
+            f"{self.place.path} has no table {self.place.table}. If it is in another schema, "
             "write SCHEMA.TABLE"
         )
 
