@@ -44,7 +44,9 @@ daemon. Everything in such a folder counts as a startup file.
 """
 LINK_BYTES_MAX = 4096
 FOLDERS_CACHED: Final = 1024
-"""The size of the caches. Files arrive sorted by name, so only recent folders are needed again."""
+"""The number of folders whose checks are cached. Files arrive sorted by name, so only recent
+folders are needed again.
+"""
 
 
 def lies_within(path: str, folder: str) -> bool:
@@ -93,8 +95,8 @@ class Destination:
     def is_run_automatically(self, path: str, base: str = "") -> bool:
         """Return whether `path` is a startup file or lies in a folder of startup files.
 
-        The folder `base` and its ancestors are not checked, because the user chose them. `base`
-        defaults to the destination folder.
+        The folder `base` and its ancestors are not checked, because the user chose that location.
+        `base` defaults to the destination folder.
         """
         folder, name = os.path.split(path)
         base = base or self._into
@@ -118,7 +120,7 @@ class Destination:
         )
         if stat.S_ISDIR(mode):
             if not os.path.isdir(path):
-                # Its owner must be able to put the files there.
+                # The owner gets full permissions, so that files can be written into the folder.
                 os.mkdir(path, mode & 0o777 | stat.S_IRWXU)
         elif stat.S_ISLNK(mode):
             if not self._link(path, bodies):
@@ -131,7 +133,7 @@ class Destination:
         return True
 
     def _resolve(self, path: str) -> str:
-        """Do what `os.path.realpath` does, with the parent's answer from the cache."""
+        """Return the same as `os.path.realpath`, but use the cached real path of the parent."""
         folder, name = os.path.split(path)
         if not name:
             return path
@@ -153,15 +155,16 @@ class Destination:
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
-        # The target is normalized, because a link created later could change the meaning of a ".."
-        # in its middle.
+        # The target is normalized to remove any ".." in its middle. Otherwise a link created later
+        # could make a target such as "a/../b" lead somewhere else, after it was checked.
         link_text = os.path.normpath(
             os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies))
         )
         folder = os.path.dirname(path)
         target = os.path.realpath(os.path.join(folder, link_text))
-        # The target is checked against its own bounds, not the link's. Otherwise a link at a
-        # permitted `../` path could give access to the files next to that path.
+        # The target is checked against the bounds for its own name, not against the link's bounds.
+        # A job may be allowed to write one particular path outside the destination, such as
+        # `../out`. A link at that path must not give access to the files next to it.
         bounds = self._bounds(os.path.relpath(target, self._real(self._into)))
         if not lies_within(target, self._real(bounds)) or self.is_run_automatically(target, folder):
             return False
@@ -193,13 +196,14 @@ class Destination:
         """Give `temporary` the group, ACL and mode of the file at `path`, which it will replace.
 
         This imitates overwriting the file in place. If the script chose a `mode` other than the
-        default, that mode is used instead, limited to the permissions that the umask or the old
-        file allows.
+        default, that mode is used instead of the old file's. Each of its permissions is then
+        granted only if the umask allows it or the old file had it.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.
             os.chown(temporary, -1, old.st_gid)
-        # The ACL is an extended attribute, which not every disk has.
+        # `copystat` copies the ACL, which is an extended attribute. Errors are ignored, because not
+        # every file system supports such attributes.
         with contextlib.suppress(OSError):
             shutil.copystat(path, temporary)
         os.utime(temporary)

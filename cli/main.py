@@ -90,7 +90,7 @@ def main(arguments: list[str] | None = None) -> int:
             # The process is about to exit, and a late Ctrl-C must not change its exit status.
             if arguments is None:
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Ctrl-C arrived before the command had started.
+    # Ctrl-C arrived before the command had started. Otherwise `_run` would have handled it.
     except KeyboardInterrupt:
         return 130
 
@@ -109,7 +109,8 @@ def _run(name: str, argv: list[str]) -> int:
     NOTICE.show = lambda text: (
         None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
     )
-    # This is ClickException. It can't be imported from click, because typer bundles its own copy.
+    # `click_error` is the class ClickException. It can't be imported from click, because typer
+    # bundles its own copy of click.
     click_error = typer.BadParameter.__mro__[2]
     try:
         command = _command(name)
@@ -198,7 +199,7 @@ def _fault(error: Exception) -> ControlError:
     return ControlError(
         "internal",
         f"{type(error).__name__}: {error}",
-        "this is a fault in grid: see it with --debug",
+        "this is a bug in grid. To see the traceback, add --debug",
     )
 
 

@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     import trio
 
 DESCRIPTORS = 8192
-"""The limit on open files that the peer asks for. It covers the transport's CONNECTIONS_MAX sockets
-and several descriptors for each child process.
+"""The limit on open files that the peer asks for. It leaves room for the largest allowed number of
+connections to other peers, and for several descriptors for each child process.
 """
 YOUNG_OBJECTS_MAX = 7_000
 """The garbage collector runs after this many new objects, ten times Python's default. A job's
@@ -60,7 +60,7 @@ def join(
         typer.Argument(
             metavar="INVITE",
             help=(
-                "The output of grid invite on a member. Use - to read it from stdin, "
+                "The text that grid invite prints on a member. Use - to read it from stdin, "
                 "where other users can't see it."
             ),
             show_default=False,
@@ -73,7 +73,7 @@ def join(
     advertise: Annotated[
         str | None,
         typer.Option(
-            metavar="HOST:PORT", help="Tell the others to reach this machine at this address."
+            metavar="HOST:PORT", help="Tell other machines to reach this one at this address."
         ),
     ] = None,
     slots: Annotated[
@@ -204,7 +204,7 @@ def join(
         ).strip()
         if not invite:
             raise UsageError(
-                "stdin held no invite", "pipe one in: grid invite | ssh HOST grid join -"
+                "there is no invite on stdin", "pipe one in: grid invite | ssh HOST grid join -"
             )
     elif invite and is_terminal(sys.stderr):
         console.say(
@@ -255,7 +255,7 @@ def join(
 
         _report_started(
             install(place, options),
-            " in the background, also when this machine starts again. Stop it: grid leave",
+            " in the background, and again after each reboot. Stop it: grid leave",
         )
     elif detach:
         _report_started(
@@ -311,7 +311,7 @@ def _checked_keep(text: str) -> float:
 
 def _checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
-        raise UsageError("a name has 1 to 64 printable characters", "")
+        raise UsageError("a machine's name must have 1 to 64 printable characters", "")
     return text
 
 
@@ -413,7 +413,8 @@ class Report:
         self._live = live
 
     def __call__(self, event: Mapping[str, Any]) -> None:
-        # The command that started a background peer exits after reading the first line of stdout.
+        # The command that started a background peer exits after reading the first line of stdout,
+        # so later writes to stdout may fail.
         with contextlib.suppress(StdoutClosed):
             self._report(event)
 
@@ -486,7 +487,8 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
 
     def on_event(event: Mapping[str, Any]) -> None:
         if event.get("event") == "ready" and not options.throwaway:
-            # The options are saved for the next start only after they have proved to work.
+            # The options are saved for the next start only once the peer is ready, so that options
+            # which don't work are never saved.
             home.settle(options)
         if not invites:
             event = {key: value for key, value in event.items() if key != "invite"}
@@ -539,7 +541,8 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
 async def _stop_on_signal(scope: trio.CancelScope) -> None:
     """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
 
-    The previous signal handlers are then restored, so a second signal interrupts the shutdown.
+    The previous signal handlers are restored after the first signal, so a second signal interrupts
+    the shutdown.
     """
     import signal
 
@@ -586,8 +589,10 @@ def _leaf(error: BaseException) -> BaseException:
             errno.EADDRINUSE: "the port is taken",
             errno.EACCES: "this user may not use the port",
         }
-        message = what.get(error.errno, "this machine has no such address")
+        message = what.get(error.errno, "the address to listen on does not belong to this machine")
         return ControlError(
-            "listen", message, "choose another with: --listen HOST:PORT (port 0 takes a free one)"
+            "listen",
+            message,
+            "choose another address with: --listen HOST:PORT (port 0 picks a free port)",
         )
     return error

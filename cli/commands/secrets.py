@@ -2,7 +2,7 @@
 
 Each secret is a file that only the user can read, in the data folder of the grid's daemon. A
 password is never printed. It is never accepted as a command-line argument either, because other
-users can see those.
+users can see a process's arguments.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def secret(
     if drop:
         if name is None or name not in known:
             raise UsageError(
-                f"this machine has no secret {name or 'without a name'}",
+                f"this machine has no secret {name}" if name else "--drop needs a secret's name",
                 "list them with: grid secret",
             )
         _change(name, None)
@@ -52,8 +52,8 @@ def secret(
             console.data(each)
     elif not secrets.NAME.fullmatch(name):
         raise UsageError(
-            "a secret's name has only letters, digits, _ and -",
-            "grid secret NAME asks for the password",
+            "a secret's name may contain only letters, digits, _ and -",
+            "give only the name, and you will be asked for the password: grid secret NAME",
         )
     else:
         value = (
@@ -65,7 +65,7 @@ def secret(
             raise UsageError("the password is empty", f"type it, or: grid secret {name} < FILE")
         _change(name, value)
         console.say(
-            f"This machine keeps the secret {name}. "
+            f"The secret {name} is stored on this machine. "
             f"Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}"
         )
 
@@ -101,7 +101,8 @@ def _change(name: str, value: str | None) -> None:
     else:
         if len({name, *secrets.names(home)}) > secrets.SECRETS_MAX:
             raise UsageError(
-                f"a machine keeps {secrets.SECRETS_MAX} secrets at most", "grid secret NAME --drop"
+                f"a machine can store at most {secrets.SECRETS_MAX} secrets",
+                "delete one with: grid secret NAME --drop",
             )
         folder.mkdir(mode=0o700, exist_ok=True)
         # A temporary file is created with mode 0600, so other users can never read it.

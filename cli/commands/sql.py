@@ -168,14 +168,14 @@ def _format(form: Format | None, output: str | None) -> str:
     """Choose the result's format. Raises UsageError if the result can't be written to `output`."""
     if output is None:
         if form == Format.parquet and is_terminal(sys.stdout):
-            raise UsageError("Parquet can't be read on a terminal", "add -o FILE")
+            raise UsageError("Parquet is binary and can't be shown on a terminal", "add -o FILE")
         return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output) or output.endswith("/"):
         raise UsageError(
             f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}"
         )
     if "://" in output and not fs.is_url(output):
-        raise UsageError(f"can't write to {output}", "name a file here or in grid://")
+        raise UsageError(f"can't write to {output}", "name a file on this machine or in grid://")
     if not fs.is_url(output):
         Path(output).parent.mkdir(parents=True, exist_ok=True)
     return form.value if form else formats.of_path(output)
@@ -235,7 +235,8 @@ def _run_on_grid(
                 ),
                 output,
             )
-        # With the status FAILED, the script has already printed its own error.
+        # If the status is FAILED, the script has already printed its own error, so only other kinds
+        # of failure need a report.
         elif status != FAILED:
             report_end(follower.client, follower.job, outcome)
     except Detached:

@@ -52,7 +52,8 @@ def view(
     """Save a query as a view, which queries on every machine can use as a table."""
     if name in VERBS:
         name, query, drop = query, None, name == "drop"
-    # Opening the daemon's data folder raises an error if this release must not modify it.
+    # The daemon's data folder is opened only as a check. The call raises an error if this release
+    # of peergrid must not modify the folder.
     Home.open()
     kept = Views()
     try:
@@ -60,7 +61,8 @@ def view(
             _list(kept)
         elif name is None or not views.NAME.fullmatch(name) or name.lower() in VERBS:
             raise UsageError(
-                "a view needs a name of letters, digits and _ (not list, show or drop)",
+                "a view needs a name that consists of letters, digits and _, "
+                "and is not list, show or drop",
                 'grid view NAME "SELECT …"',
             )
         elif query is not None and not drop:
@@ -130,7 +132,7 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
             aside.move(
                 home.path,
                 kept.folder / f"{name}.json",
-                "the view was damaged, and was defined again",
+                "the view's file was damaged, and a new definition replaced it",
             )
         kept.put(name, made := View(query.strip(), tables.texts, copies))
     if before is not None and not any(
@@ -140,7 +142,7 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
     if console.json:
         console.record(_record(name, made))
     else:
-        where = "This machine is on no grid, so it alone" if kept.folder else "The grid"
+        where = "This machine is not on a grid, so only this machine" if kept.folder else "The grid"
         console.say(
             f"{where} keeps the {'new ' * (before is not None)}view {name}. Try: "
             f'grid sql "SELECT * FROM {name}"'
@@ -164,15 +166,15 @@ def _copy(name: str, tables: Tables) -> str:
             for place in each
         ]
     console.say(
-        "The view reads copies of this machine's files as they are now. For files that change, "
-        "name them in grid://"
+        "The view reads copies of this machine's files, so it won't see later changes. "
+        "If the files will change, put them in grid:// and use those paths."
     )
     return folder
 
 
 def _drop(kept: Views, name: str) -> None:
     found = None
-    # A view that can't be loaded, for example because it is unsigned, can still be dropped.
+    # Errors are ignored, so that even a view that can't be loaded can be dropped.
     with contextlib.suppress(SqlError):
         found = kept.get(name)
     if users := [other for other, each in _all(kept, but=name).items() if name in each.uses]:

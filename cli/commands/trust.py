@@ -43,9 +43,9 @@ def trust(
     if json:
         console.record(found)
         return
-    whose = "its own jobs and those of:" if found["trusted"] else "its own jobs"
+    whose = "its own jobs and jobs from these machines:" if found["trusted"] else "its own jobs"
     what = (
-        "runs all jobs in a sandbox. It shows its secrets only to"
+        "runs all jobs in a sandbox. Its secrets can be read only by"
         if found["sandbox"]
         else "has no sandbox. It runs only"
     )

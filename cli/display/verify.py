@@ -1,6 +1,7 @@
 """Validates the option `grid submit --verify`, and summarizes a job's verification for the user.
 
-With `--verify`, machines of other owners repeat some or all tasks to detect wrong results.
+With `--verify`, some or all tasks run a second time, on a machine that belongs to a different
+person, to detect wrong results.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from grid.ipc.verification import parse_mode
 
 _COUNTS = {
     "trusted": "taken on trust",
-    "own": "unchecked from your machines or the script's",
-    "varying": "not verified as they vary",
+    "own": "not checked because they ran on your machines or the one that ran the script",
+    "varying": "not verified because their results vary",
     "outvoted": "disputed",
 }
 

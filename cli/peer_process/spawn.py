@@ -33,8 +33,9 @@ def start_peer(
 
     The process's stdin and stdout are pipes, and its stderr goes to `log`.
     """
-    # The child must import this `cli` package, and not a user's module of the same name. So -P
-    # keeps the working folder off sys.path, and our own location is appended.
+    # The child must import this `cli` package, and not a user's module of the same name. The option
+    # -P therefore keeps the working folder off sys.path, and the program appends the folder that
+    # contains this package.
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
     return subprocess.Popen(
@@ -71,7 +72,7 @@ def wait_ready(
     what = (
         f"was not ready within {timeout_s:.0f} s"
         if status is None
-        else f"ended at once (status {status})"
+        else f"exited during startup (status {status})"
     )
     raise ControlError(
         "peer-failed", f"the peer {what}: {_last_line(log)}", "try it in the foreground: grid join"
@@ -99,5 +100,5 @@ def _last_line(log: Path) -> str:
     try:
         lines = log.read_text("utf-8", "replace").strip().splitlines()
     except OSError:
-        return "it left no log"
-    return lines[-1] if lines else "it said nothing"
+        return "its log can't be read"
+    return lines[-1] if lines else "its log is empty"

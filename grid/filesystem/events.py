@@ -1,8 +1,8 @@
 """The operations that are stored in the Raft log of the `grid://` file system's catalogue.
 
-The catalogue is the replicated table that maps paths to contents. `catalogue.py` applies these
-operations to it. A content is a blob, which is a file's bytes named by their hash. Paths are
-relative and use "/" as the separator, and "" is the root.
+The catalogue is the replicated table that maps each path to a file's content. `catalogue.py`
+applies these operations to that table. A file's content is stored as a blob, which is a sequence of
+bytes named by its hash. Paths are relative and use "/" as the separator, and "" is the root.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from grid.protocol.codec import Time
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
 
 SIGNATURE_BYTES_MAX: Final = 8_192
-"""The limit on the size of an SQL view's signature (see `views.py`). It allows for the longest
-chain of certificates.
+"""The limit on the size of an SQL view's signature (see `views.py`). A signature includes the
+signer's chain of membership certificates, and the limit allows for the longest chain.
 """
 Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]
 
@@ -84,7 +84,9 @@ class Placed(_Value, frozen=True, tag=4):
 
 
 class Collected(_Value, frozen=True, tag=5):
-    """Removes the records of garbage blobs. A blob to which a path refers again is kept."""
+    """Removes the records of garbage blobs, to which no path refers. A blob is kept if a path has
+    started to refer to it again in the meantime.
+    """
 
     blobs: tuple[BlobId, ...]
 
@@ -104,10 +106,11 @@ class Source(enum.IntEnum):
 
 
 class Merge(_Value, frozen=True, tag=6):
-    """One piece of an encoded catalogue that was changed separately during a network split.
+    """One piece of another copy of the catalogue, which diverged during a network split.
 
-    `digest` and `total` are the hash and the size of the whole encoding. The catalogue is merged
-    into ours when its last piece has arrived.
+    The other copy is encoded and sent in pieces. `digest` and `total` are the hash and the size of
+    the whole encoding. When the last piece has arrived, the other copy is merged into this
+    catalogue.
     """
 
     digest: bytes
@@ -118,10 +121,11 @@ class Merge(_Value, frozen=True, tag=6):
 
 
 class Confirmed(_Value, frozen=True, tag=7):
-    """Ends the provisional state of a catalogue that was continued without a majority of its
-    replicas.
+    """Marks a provisional catalogue as confirmed.
 
-    It records that the missing replicas cannot form a majority for a competing catalogue any more.
+    A catalogue is provisional if a minority of its replicas continued it while the others were
+    unreachable. This operation records that those others can no longer form a majority and continue
+    a competing catalogue.
     """
 
 

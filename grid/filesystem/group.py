@@ -8,7 +8,7 @@ decisions on surveys, in which it asks all reachable peers for their status.
 Founding: the catalogue is created when the first file is written. To avoid two catalogues, only the
 reachable peer with the lowest id creates it, and only if no reachable peer has heard of one.
 
-Branching: Raft stops when most replicas are unreachable, but users still want their files. After
+Branching: Raft stops when most replicas are unreachable, but users still need their files. After
 ALONE_S without a leader, the survivor with the most up-to-date log therefore founds a new group
 from its copy. This is called a branch, and each group's log is called a history. A branch is
 provisional until most of the old voters answer again (see `keepers.py`).
@@ -19,8 +19,8 @@ invariant is that no acknowledged change is lost.
 
 For example, a laptop leaves the office with one of three replicas. It opens a branch and writes a
 file. Back in the office, its survey finds the original history, which ranks higher. The laptop
-sends its catalogue to that leader and deletes its branch. The leader can then add it as a member
-again.
+sends its catalogue to the original history's leader and deletes its branch. That leader can then
+add the laptop as a member again.
 """
 
 from __future__ import annotations
@@ -74,7 +74,9 @@ ALONE_S: Final = 15.0
 suspended. It is longer than an election, a peer's restart or a laptop's reconnection takes.
 """
 SILENT_S: Final = 10.0
-"""The silence after which a member may be removed. A peer that only restarts is back sooner."""
+"""A member that has not answered for this long may be removed from the group. A peer that merely
+restarts is back sooner.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -117,8 +119,9 @@ class Group:
         self._wake.set()
 
     def hear(self, standing: Standing) -> None:
-        """Handle a leader's description of its history. Start a survey if it outranks the one
-        here.
+        """Handle a leader's description of its history.
+
+        Start a survey if that history differs from the local replica's history and outranks it.
         """
         if (
             self.replica is not None
@@ -128,7 +131,7 @@ class Group:
             self.wake()
 
     def mail(self, peer: PeerId, mail: Mail) -> None:
-        """Pass a Raft message to the replica, if it is addressed to it. Raises CodecError."""
+        """Pass a Raft message to the local replica, if that is its addressee. Raises CodecError."""
         replica = self.replica
         if replica is not None and (mail.branch, mail.to) == (
             replica.history,
@@ -137,8 +140,9 @@ class Group:
             replica.loop.mail(NodeId(peer, mail.sender), mail.data)
 
     def up(self) -> None:
-        """Handle a new connection. The peer may be a candidate member, or may hold another
-        history.
+        """Handle a new connection by starting a survey.
+
+        The connected peer may be able to join the group, or may hold another history.
         """
         if self.replica is not None:
             self.replica.complete = False
@@ -168,20 +172,22 @@ class Group:
                 journal = await open_journal(place, self._disk)
             except JournalDamaged as error:
                 kept = aside.move(
-                    self.home, place, f"this copy of the names in grid:// can't be read ({error})"
+                    self.home, place, f"this copy of the grid:// catalogue can't be read ({error})"
                 )
                 log.warning(
-                    "this machine's copy of the names in grid:// is set aside in %s: %s",
+                    "this machine's copy of the grid:// catalogue was set aside in %s: %s",
                     kept,
                     error,
                 )
                 continue
             except (OSError, JournalTooNew) as error:
                 log.warning(
-                    "this machine's copy of the names in grid:// can't be opened now: %s", error
+                    "this machine's copy of the grid:// catalogue can't be opened now: %s", error
                 )
                 aside.report(
-                    self.home, place, f"this copy of the names in grid:// can't be opened ({error})"
+                    self.home,
+                    place,
+                    f"this copy of the grid:// catalogue can't be opened ({error})",
                 )
                 return
             aside.withdraw(self.home, place)
@@ -197,7 +203,8 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Create an empty catalogue if this peer should, and return whether it has a replica now.
+        """Create an empty catalogue if it is this peer's turn. Return whether this peer has a
+        replica.
 
         Nothing is created if a reachable peer has a replica or a lower id. Nothing is created
         either if a peer remembers an earlier catalogue, unless `anyway` is set.
@@ -218,16 +225,17 @@ class Group:
         Returns this peer's member id in the group, or None if it cannot join at present, for
         example because it holds another history.
         """
-        # Do not wait for the lock. Its holder may be merging, and so waiting for the leader that is
-        # asking.
+        # Waiting for the lock could deadlock. The task that holds it may be merging, and a merge
+        # waits for the same leader that sent this request.
         if self._unread or self.lock.locked():
             return None
         async with self.lock:
             replica = self.replica or await self._create(None, history)
             if replica.history != history:
                 return None
-            # A replica with a higher term would ignore this leader. It can only join by starting
-            # again with an empty log, which is safe only if the group has already replaced it.
+            # A replica with a higher term would ignore this leader. The replica can join only by
+            # starting again with an empty log, which is safe only if the group has already removed
+            # the old replica.
             if replica.raft.term > term:
                 if not await self._is_replaced(replica):
                     return None
@@ -239,8 +247,8 @@ class Group:
     async def _is_replaced(self, replica: CatalogueReplica) -> bool:
         """Return whether the replica can be deleted without the loss of an acknowledged entry.
 
-        That is the case if its history has a leader that has removed it, and whose log is at least
-        as up to date.
+        That is the case if the leader of the replica's history has removed the replica from the
+        group, and the leader's log is at least as up to date as the replica's.
         """
         best = witnesses.best_leader(
             witnesses.believed(await self._peers.survey(), self._peers.may_submit)
@@ -253,14 +261,15 @@ class Group:
     async def _create(self, state: Catalogue | None, history: bytes = b"") -> CatalogueReplica:
         """Start a new replica, and delete any earlier one.
 
-        With a `state`, the replica is the only voter of a new history that begins with that state.
-        Without one, it is an empty member of `history`.
+        If `state` is given, the replica is the only voter of a new history that begins with that
+        state. Otherwise the replica joins `history` with an empty log.
         """
         node, earlier = (
             NodeId(self._peers.me, int.from_bytes(self._entropy(8)) >> 2),
             self._places(),
         )
-        # The name starts with the time, so that older histories sort first and win a merge.
+        # A history's name starts with its creation time, so that older histories sort first and win
+        # a merge.
         history = history or int(time.time()).to_bytes(5) + self._rng.randbytes(5)
         place = self._folder / f"raft-{int(earlier[-1].name[5:]) + 1 if earlier else 0:09}"
         journal = await Journal.create(
@@ -303,7 +312,8 @@ class Group:
             changing = (
                 self.replica is not None and self.replica.leads() and not self.replica.complete
             )
-            # Trio's clock stops during a suspend, so sleep does not count as time without a leader.
+            # Trio's clock stops while the machine is suspended, so a suspend does not count as time
+            # without a leader.
             began_s = trio.current_time()
             with trio.move_on_after(CHANGING_S if changing else SURVEY_INTERVAL_S):
                 await self._wake.wait()
@@ -319,9 +329,10 @@ class Group:
                 await self._survey_and_act(replica)
 
     async def _survey_and_act(self, replica: CatalogueReplica) -> None:
-        """Run one survey, and then reload, merge, delete or branch the replica if that is due.
+        """Run one survey, and then reload, merge, delete or branch the replica if necessary.
 
-        A leader also repairs its group, and confirms its history if that is a provisional branch.
+        A leader also adds or removes members. If its history is a provisional branch, it confirms
+        the branch once enough of the old voters answer.
         """
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
@@ -355,8 +366,8 @@ class Group:
 
     async def _branch(self, replica: CatalogueReplica) -> None:
         log.warning(
-            "most of the machines that keep the names in grid:// are away: "
-            "the others go on without them"
+            "most of the machines that store the grid:// catalogue are unreachable, "
+            "so the remaining machines continue without them"
         )
         await replica.stop()
         state = replica.latest()
@@ -369,14 +380,18 @@ class Group:
         if replica.state.awaited and keepers.are_back(
             replica.state.awaited, replica.history, statuses
         ):
-            # Writes wait until the group is complete. Clearing the flag forces another survey
-            # first, from which all peers learn the confirmed group's members.
+            # Writes wait until `complete` is true, and only a survey sets it. Clearing the flag
+            # thus ensures that all peers learn the confirmed group's members from a survey before
+            # the next write.
             replica.complete = False
             with suppress(NoAnswer):
                 await replica.commit(self.event(Confirmed()))
 
     async def _merge(self, replica: CatalogueReplica, leader: PeerId) -> None:
-        """Merge the replica into the history of `leader` and delete it. On failure, restart it."""
+        """Merge the replica into the history of `leader`, and then delete the replica.
+
+        If the merge fails, the replica is restarted.
+        """
         await replica.stop()
         state = replica.latest()
         seen = Seen(dots=tuple(state.clock.items()))
@@ -387,8 +402,7 @@ class Group:
         await self.load()
 
     async def _send(self, state: Catalogue, leader: PeerId, seen: Seen) -> bool:
-        """Send `state` to `leader` in chunks, and return whether the leader's history now includes
-        it.
+        """Send `state` to `leader` in chunks. Return whether the leader's history includes `state`.
 
         Raises NoAnswer if the leader stops answering.
         """
@@ -459,9 +473,11 @@ def _member_to_remove(
 ) -> NodeId | None:
     """Return a member whose peer is leaving the grid, or a silent member that the group can spare.
 
-    A silent voter may come back with its log intact. It is therefore removed only if its peer
-    answers although its replica does not, if a spare peer can replace it, or if at least three
-    voters remain.
+    A silent voter may come back with its log intact. It is therefore removed only in these cases:
+
+    - Its peer answers surveys, although its replica does not answer the leader.
+    - Another peer is available to replace it (`has_spare`).
+    - At least three voters would remain.
     """
     config = replica.raft.log.config
     can_spare_any = has_spare or len(config.voters) > 3

@@ -40,7 +40,7 @@ AT_ONCE: Final = 32
 
 
 class NoAnswer(PeerError):
-    """The peer is unreachable or cannot serve the request, for example because it is not leader."""
+    """The peer is unreachable, or it cannot serve the request (if it is not the leader, say)."""
 
 
 class Peers:
@@ -85,7 +85,7 @@ class Peers:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
         The local peer is included. The leader of the catalogue (the replicated list of files)
-        passes its `standing`, so that all peers learn who leads.
+        passes `standing`, a description of its Raft group, so that all peers learn who leads.
         """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()
@@ -105,8 +105,8 @@ class Peers:
         return self._last[2]
 
     async def recent(self) -> dict[PeerId, Status]:
-        """Return the last survey if it is fresh and the connections are the same, or else a new
-        one.
+        """Return the last survey, or run a new one if it is stale or the connections have
+        changed.
         """
         at_s, connected, found = self._last
         return (

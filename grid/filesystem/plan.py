@@ -4,12 +4,12 @@ A `Plan` starts from the status of every peer that answers, and collects the cop
 should fetch or drop. `repair.py` makes a plan in each round of repairs, and `contents.py` makes one
 to place new files. This module does no I/O.
 
-- Each content should have three copies, or one on every peer that stores files if there are fewer
-  than three.
+- Each file's content should have three copies. If fewer than three peers store files, each of them
+  should have a copy. A peer with a copy is called a holder.
 - A new copy goes to the peer that has used the smallest share of its quota.
 - A peer that has only just become unreachable may be restarting. Its copy is not replaced yet,
   unless only one other copy is left.
-- A copy is dropped only if three other peers that answer have the content. To move a copy, the plan
+- A copy is dropped only if three other reachable peers have the content. To move a copy, the plan
   therefore adds a fourth one, and a later plan drops the surplus.
 """
 
@@ -28,8 +28,8 @@ from grid.storage.blobs.disk import allocated
 COPIES: Final = 3
 """The number of copies of each content. With three, any two machines may fail at once."""
 ROUND_BYTES: Final = 1 << 30
-"""The number of bytes that one plan has a peer fetch for repairs and moves. They take ten seconds
-on a gigabit network, and then a new plan is made.
+"""A plan stops assigning repairs and moves to a peer once the peer has this many bytes to fetch.
+The download takes ten seconds on a gigabit network, and then a new plan is made.
 """
 IMBALANCE: Final = 1.2
 """The ratio by which one peer must be fuller than another before copies are moved between them. A
@@ -49,14 +49,15 @@ class Plan:
         self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
-        """Return the share of its quota that a peer will use after this plan, with `more` further
+        """Return the fraction of its quota that `peer` will use after this plan, plus `more`
         bytes.
         """
         return (self._used[peer] + more) / self._statuses[peer].quota_bytes
 
     def targets(self, content: Content, without: Container[PeerId] = ()) -> list[PeerId]:
-        """Return the peers that could take a new copy of `content`, emptiest first. Its holders and
-        the peers in `without` are left out.
+        """Return the peers that could take a new copy of `content`, emptiest first.
+
+        Peers that already hold a copy are left out, and so are the peers in `without`.
         """
         size = allocated(content.size)
         free = (peer for peer in self._used if peer not in content.holders and peer not in without)
@@ -69,8 +70,9 @@ class Plan:
         self._fetched[peer] += content.size
 
     def kept(self, content: Content) -> tuple[PeerId, ...]:
-        """Return the holders of `content` whose copies count, because they answer, have a quota and
-        are not leaving the grid.
+        """Return the holders of `content` whose copies count towards `COPIES`.
+
+        A copy counts if its holder is reachable, offers storage, and is not leaving the grid.
         """
         # The result is cached, because many contents have the same holders.
         if (kept := self._kept.get(content.holders)) is None:
@@ -118,8 +120,10 @@ class Plan:
         return len(fills) > COPIES and max(fills) > min(1, IMBALANCE * min(fills))
 
     def _copy(self, peer: PeerId, content: Content) -> bool:
-        """Plan a fetch and return True, unless the peer has enough to do in this round or no holder
-        answers.
+        """Plan that `peer` fetches `content`, and return True.
+
+        Return False instead if `peer` already has enough to fetch in this round, or if no holder is
+        reachable.
         """
         if self._fetched[peer] >= ROUND_BYTES or len(self.fetch.get(peer, ())) >= BLOBS_MAX:
             return False

@@ -1,9 +1,9 @@
 """The peer's interface to its machine: the clock, randomness, disks, processes and sockets.
 
 `Peer` gets these facilities from a `Machine` object, so that a simulation can run many peers in one
-process by passing a subclass. The methods only forward to the real implementations and must contain
-no decisions, because a simulation would skip them. An override must give the same guarantees as the
-method that it replaces.
+process by passing a subclass. The methods only forward to the real implementations. They must
+contain no logic of their own, because a simulation overrides them and would never test that logic.
+An override must give the same guarantees as the method that it replaces.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ class Machine:
         return RealDisk()
 
     def at(self, point: str) -> None:
-        """Do nothing. The journal calls this at named points, where a simulation may inject a
-        crash.
+        """Do nothing. A simulation overrides this method to inject crashes.
+
+        The code that writes Raft logs to disk calls it with the name of each step of a write.
         """

@@ -9,11 +9,11 @@ script and proposes new events. `replicas.py` creates and runs replicas in the p
   restart, or after a snapshot has replaced the state.
 - No event is ever skipped. A replica stops at an entry that it cannot decode, or that requires a
   feature which this release lacks.
-- An elected leader starts to act (`Hooks.took_over`) only when it has applied all earlier events
-  and a majority has signed that it is the leader.
+- An elected leader starts to act (`Hooks.took_over`) only when it has applied all earlier events,
+  and a majority of the voters have signed a statement that it is the leader.
 - A leader may act only during its lease, which ends a fixed time after a majority last answered it.
-  A laptop that wakes from sleep may run any task before the timers fire. `leads` therefore reads a
-  clock on every call, and that clock keeps running during sleep.
+  When a laptop wakes from sleep, any trio task may run before the timer that ends the lease.
+  `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
 """
 
 from __future__ import annotations
@@ -79,17 +79,19 @@ class Founding:
 
 
 class Hooks(Protocol):
-    """The callbacks through which the rest of the peer observes its replicas, in order of events.
+    """The callbacks through which the rest of the daemon observes its replicas.
 
-    A callback must not await or raise. No callback is made for a replica after `gone`.
+    The callbacks are made in the order in which things happen. A callback must not await or raise.
+    No callback is made for a replica after `gone`.
     """
 
     def enlisted(self, replica: Replica) -> None:
         """Handle a new replica, which was founded here, requested by a peer or loaded from disk."""
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
-        """Handle a committed event. After a restart, the events since the last snapshot are
-        repeated.
+        """Handle a committed event.
+
+        After a restart, this is called again for the events since the last snapshot.
         """
 
     def restored(self, replica: Replica) -> None:
@@ -109,8 +111,9 @@ class Hooks(Protocol):
         """Stop leading the job."""
 
     def changed(self, replica: Replica) -> None:
-        """Handle a change of the leader's voters or proof, which should be announced to other
-        peers.
+        """Handle a change of the voters or of `replica.proof` while this replica leads.
+
+        The change should be announced to other peers.
         """
 
     def gone(self, replica: Replica) -> None:
@@ -118,7 +121,7 @@ class Hooks(Protocol):
 
 
 class Replica:
-    """This peer's member of one job's group. Its public attributes may be read at any time."""
+    """This peer's member of one job's Raft group. Its public attributes may be read at any time."""
 
     def __init__(
         self,
@@ -140,7 +143,7 @@ class Replica:
 
         `found` is given if this replica founds a new group and is to lead it. `enlister` is the
         peer that asked for this replica, and `key` is the job's encryption key. Features that the
-        log requires are added to `needs`, which is this peer's table of such requirements.
+        log requires of a release are added to `needs`, this peer's table of such requirements.
 
         `collect` is called when this replica has applied its first entry as leader, and whenever
         the members change while it leads. It must gather the voters' signatures and then call
@@ -165,7 +168,9 @@ class Replica:
         change, and when the replica ends.
         """
         self.upkeep = trio.lowlevel.ParkingLot()
-        """The group's repair task parks here between checks. Waking it triggers a check at once."""
+        """The task that replaces the group's lost members parks here between its checks. Waking
+        that task triggers a check at once.
+        """
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
         """A peer that is to become a voter while this member leads, even if the group is full."""
@@ -176,8 +181,8 @@ class Replica:
         self._clock = clock
         self._batch = Batch()
         self._own_term = 0
-        """The term that this member leads, once it has applied that term's first entry. Otherwise
-        0.
+        """The term in which this member is the leader. It is 0 if the member does not lead, or has
+        not yet applied the term's first entry.
         """
         self._active_term = 0
         """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
@@ -209,14 +214,19 @@ class Replica:
 
     @property
     def branch(self) -> Branch:
-        """The history that this log belongs to. A job has several if it has ever lost its
-        majority.
+        """The branch (separate history) of the job that this log belongs to.
+
+        A job gets a new branch when it continues without a majority of its replicas.
         """
         return self.info.branch
 
     @property
     def standing_branch(self) -> Branch:
-        """`branch` as it is presented to other peers: marked as shown if it has been confirmed."""
+        """`branch` in the form in which it is presented to other peers.
+
+        A new branch is provisional, and its output is held back until the branch is confirmed. For
+        a confirmed branch, the field `shown` is updated to say that the output may be shown.
+        """
         branch = self.info.branch
         if self.empty or self.job_state.provisional is not None:
             return branch
@@ -377,14 +387,14 @@ class Replica:
                 nursery.cancel_scope.cancel()
         except* InvariantError as broken:
             log.exception(
-                "job %s: its replica here broke a rule and is given up",
+                "job %s: the local replica violated an invariant and was stopped",
                 self.job.hex()[:8],
                 exc_info=broken,
             )
             self.fate = "broken"
         finally:
             self.closed.set()
-            self._lose(self.fate or "this peer stops")
+            self._lose(self.fate or "this peer is stopping")
             with trio.CancelScope(shield=True):
                 await self._journal.close()
 
@@ -435,10 +445,11 @@ class Replica:
         """Record the features that the log requires, and stop the replica if this peer lacks one.
 
         A leader logs a requirement only when all members have the feature. A member can therefore
-        lack it only if an older release was installed on its machine since. The journal is kept.
+        lack the feature only if its machine was later downgraded to an older release. The replica's
+        journal stays on disk.
         """
-        # The table refuses if the job already has too many needs. This peer is then barred from the
-        # job anyway.
+        # `add` raises RefusedError if the job already requires too many features. The error can be
+        # ignored, because this peer is then barred from the job anyway.
         with suppress(RefusedError):
             self.needs.add(self.spec, needs)
         if missing := [name for name in needs if name not in self.needs.own]:
@@ -476,9 +487,7 @@ class Replica:
         self.loop.push(fx.Compacted(self.applied_index, data))
 
     def knows(self, peer: PeerId) -> bool:
-        """Return whether `peer` enlisted this replica, or has been a member since the last
-        snapshot.
-        """
+        """Return whether `peer` asked for this replica, or was a member since the last snapshot."""
         configs = self.raft.log.configs_from(self.raft.log.snapshot.index)
         return peer == self._enlister or any(
             node.peer == peer for config in configs for node in config.members
@@ -487,8 +496,9 @@ class Replica:
     def uncommitted(self) -> tuple[bytes, ...]:
         """Return the payloads of the entries that are in the log but have not been applied yet.
 
-        A new branch inherits these entries. Confirmed and Ended events are left out, because the
-        branch must earn its own confirmation before it may show output or end the job.
+        A new branch inherits these entries. A new branch is provisional, and must be confirmed
+        separately before it may show output or end the job. The events `Confirmed` and `Ended` are
+        therefore left out.
         """
         raft_log = self.raft.log
         if raft_log.last_index <= self.applied_index:
@@ -513,7 +523,7 @@ class Replica:
                 continue
             left_s = self.raft.quorum_until_s() - self._clock()
             if left_s <= 0:
-                self._lose("a majority was not heard in time")
+                self._lose("a majority of the voters did not answer in time")
                 self.loop.push(fx.Tick())
                 continue
             with trio.move_on_after(max(left_s, CLOCK_SLACK_S)):
@@ -535,4 +545,4 @@ def events_of(entry: Entry) -> tuple[JobEvent, ...]:
     try:
         return events.decode(entry.data)
     except CodecError as error:
-        raise InvariantError(f"entry {entry.index} holds no events: {error}") from error
+        raise InvariantError(f"log entry {entry.index} can't be decoded: {error}") from error

@@ -55,29 +55,30 @@ class ReplicaStore:
     async def create(self, info: ReplicaInfo) -> Journal:
         """Create the journal of a new replica. It is on disk when this returns. Raises OSError.
 
-        If the folder already has a journal, that one could not be opened earlier. It is moved aside
-        rather than overwritten.
+        The folder may still hold an old journal that could not be opened. The old journal is moved
+        aside rather than overwritten.
         """
         place = self.place(info.job, info.branch.name)
         if self.holds_data(place):
             aside.move(
                 self.folder.parent,
                 place,
-                "the job's journal could not be opened, and its group replaced it",
+                "the job's journal could not be opened, so a new replica replaced it",
             )
         return await Journal.create(place, info, self.disk, self.at)
 
     def holds_data(self, place: Path) -> bool:
-        """Return whether the folder has more than the remains of an interrupted creation or
-        deletion.
+        """Return whether the folder holds any data.
+
+        Files that an interrupted creation or deletion of a journal leaves behind don't count.
         """
         return any(path.name not in (NEW_NAME, MARK_NAME) for path in place.glob("*"))
 
     def set_aside(self, place: Path, reason: str) -> Path:
-        """Move an unreadable journal to where it is not loaded, and return the new path.
+        """Move an unreadable journal to a folder from which it is not loaded. Return the new path.
 
-        The job's description and output would be deleted as leftovers if they had no journal. They
-        are therefore moved too, unless the job has ended or another branch still needs them. Raises
+        Without a journal, the job's description and output would be deleted as leftovers. They are
+        therefore moved too, unless the job has ended or another branch still needs them. Raises
         OSError.
         """
         job = place.parent
@@ -89,7 +90,7 @@ class ReplicaStore:
         journal = await Journal.open(place, self.disk, self.at)
         if self.place(journal.info.job, journal.info.branch.name) != place:
             await journal.close()
-            raise JournalDamaged("this journal is of another replica")
+            raise JournalDamaged(f"the journal in {place} belongs to a different job or branch")
         return journal
 
     async def destroy(self, place: Path) -> None:

@@ -5,9 +5,9 @@ on the job's leader keeps one `Delivery` for each stage. An ordered stage delive
 the order of its tasks, without gaps. An unordered stage delivers them as they arrive. Each task is
 delivered once.
 
-The reader may be slow, so there is flow control. Delivery pauses while `CREDIT_BYTES` or more have
-been sent and not yet consumed. The last item before the pause may exceed that credit, so an item of
-any size can pass.
+The reader may be slow, so there is flow control. Delivery pauses while the bytes that were sent but
+not yet consumed reach a limit, the credit (`CREDIT_BYTES`). The last item before the pause may
+exceed the credit, so an item of any size can be delivered.
 
 This module does no I/O, and never looks inside an item.
 """
@@ -69,9 +69,7 @@ class Delivery(Generic[T]):
         self.underway_bytes = max(0, self.underway_bytes - size)
 
     def waiting(self) -> Iterator[T]:
-        """Yield the unsent items in reverse order, starting with the one that will be needed
-        last.
-        """
+        """Yield the unsent items, starting with the one that will be needed last."""
         if self._ordered:
             for lo in sorted(self._waiting, reverse=True):
                 yield self._waiting[lo][2]

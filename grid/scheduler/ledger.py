@@ -45,9 +45,11 @@ class StageState:
     failed: int = 0
     cancelled: bool = False
     attempts: dict[int, int] = field(default_factory=dict)
-    """The number of failures of each unsettled task, apart from those in `lost`."""
+    """The number of failures of each unsettled task, not counting deaths of its worker."""
     lost: dict[int, int] = field(default_factory=dict)
-    """The number of times that each unsettled task's worker has died. This has its own limit."""
+    """The number of times that each unsettled task's worker has died. These deaths have their own
+    retry limit.
+    """
 
     @property
     def unsettled(self) -> int:
@@ -67,11 +69,12 @@ class Ledger:
         """`next_stage` is the first stage index that no earlier leader of the job has used."""
         self.next_stage = next_stage
         self.dropped = (-1, 0, 0)
-        """A summary of the stages that checkpoints have removed: the index of the first one (or
-        -1), and their numbers of done and of failed tasks.
+        """A summary of the stages that were removed when the script called `grid.checkpoint`. It
+        holds the index of the first removed stage (or -1), the number of done tasks, and the number
+        of failed tasks.
         """
         self._stages: dict[int, StageState] = {}
-        # This may still contain complete stages. The property `live` removes them when it is read.
+        # `_live` may still contain complete stages. Reading the property `live` removes them.
         self._live: dict[int, StageState] = {}
 
     @property
@@ -126,7 +129,8 @@ class Ledger:
         """
         if len(self._stages) >= limits.STAGES_MAX:
             raise RefusedError(
-                f"a job can have {limits.STAGES_MAX} stages between two calls of grid.checkpoint"
+                f"a job can have at most {limits.STAGES_MAX} stages "
+                "between two calls of grid.checkpoint"
             )
         if index is None:
             index = self.next_stage
@@ -142,23 +146,27 @@ class Ledger:
     ) -> tuple[int, int]:
         """Declare tasks from number `first` on, and return their range [lo, hi).
 
-        `pieces` describes consecutive blocks of arguments, each by its number of tasks, its size
-        and the blobs that it refers to. Raises RefusedError if they don't continue the stage.
+        `pieces` describes consecutive segments, which are blocks of pickled arguments. Each is
+        given as its number of tasks, its size in bytes, and the hashes of the stored files that it
+        refers to. Raises RefusedError if the stage is closed, if `first` is not its next task, or
+        if the numbers are out of range.
         """
         stage = self.stage(index)
         if stage.total is not None and not stage.cancelled:
             raise RefusedError(f"stage {index} is closed")
         if first != stage.declared:
-            raise RefusedError(f"stage {index} goes on at task {stage.declared}, not {first}")
+            raise RefusedError(
+                f"the next task of stage {index} must be number {stage.declared}, not {first}"
+            )
         end = first
         for count, size, _ in pieces:
             if count <= 0 or size < 0:
-                raise RefusedError(
-                    f"a segment without tasks: it has {count} tasks and {size} bytes"
-                )
+                raise RefusedError(f"a segment has an invalid size: {count} tasks and {size} bytes")
             end += count
         if end > limits.TASKS_MAX:
-            raise RefusedError(f"too many tasks in one stage: {end}, of at most {limits.TASKS_MAX}")
+            raise RefusedError(
+                f"too many tasks in one stage: {end} (the limit is {limits.TASKS_MAX})"
+            )
         stage.declared = end
         if stage.cancelled:
             stage.settled.add(first, stage.declared)
@@ -174,36 +182,42 @@ class Ledger:
             stage.total is not None and stage.total != total and not stage.cancelled
         ):
             raise RefusedError(
-                f"stage {index} was declared with {stage.declared} tasks, not {total}"
+                f"stage {index} can't be closed with a total of {total} tasks: "
+                f"{stage.declared} were declared"
             )
         stage.total = total
 
     def complete(self, index: int, function: bytes, lo: int, hi: int) -> list[tuple[int, int]]:
         """Mark tasks [lo, hi) as done, and return the ranges that were not settled before.
 
-        Raises RefusedError if the stage has another function or no such tasks.
+        Raises RefusedError if the stage calls a different function or has no such tasks.
         """
         stage = self.stage(index)
         if function != stage.function:
-            raise RefusedError(f"a completion of another function than stage {index} declares")
+            raise RefusedError(f"the result is from a function that stage {index} does not call")
         if not 0 <= lo < hi <= stage.declared:
-            raise RefusedError(f"stage {index} has {stage.declared} tasks, not [{lo}, {hi})")
+            raise RefusedError(
+                f"tasks [{lo}, {hi}) are out of range: stage {index} has {stage.declared} tasks"
+            )
         new = stage.settled.add(lo, hi)
         stage.done += size_of(new)
         _forget_failures(stage, lo, hi)
         return new
 
     def fail(self, index: int, function: bytes, task: int, kind: str) -> bool | None:
-        """Count a failure of a task, and decide whether it is retried.
+        """Count a failure of a task, and decide whether the task is retried.
 
         Returns True if the task should run again, False if it has failed for good, and None if it
-        was already settled. Raises RefusedError if the stage has another function or no such task.
+        was already settled. Raises RefusedError if the stage calls a different function or has no
+        such task.
         """
         stage = self.stage(index)
         if function != stage.function:
-            raise RefusedError(f"a failure of another function than stage {index} declares")
+            raise RefusedError(f"the failure is from a function that stage {index} does not call")
         if not 0 <= task < stage.declared:
-            raise RefusedError(f"stage {index} has {stage.declared} tasks, not {task}")
+            raise RefusedError(
+                f"task {task} is out of range: stage {index} has {stage.declared} tasks"
+            )
         if task in stage.settled:
             return None
         table, allowed = stage.attempts, stage.options.retries

@@ -20,13 +20,13 @@ if TYPE_CHECKING:
 PEERS_MAX: Final = 64
 """The maximum number of machines that are listed as unable to run the job, each with its reason."""
 NAMED_MAX: Final = 3
-"""A sentence names at most this many machines. If there are more, it does not list them."""
+"""A message names at most this many machines. A larger group is described without names."""
 
 
 def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
-    """Return the reason for a job whose script is not running on any machine.
+    """Return the reason to show for a job whose script is not running on any machine.
 
-    `why` replaces the default text unless it is empty. `job_state` supplies the number of tasks.
+    If `why` is not empty, it replaces the default text. `job_state` supplies the number of tasks.
     """
     tasks = 0
     if job_state is not None:
@@ -34,7 +34,10 @@ def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
             max(0, stage.declared.count - stage.done - len(stage.failures))
             for stage in job_state.stages.values()
         )
-    text = why or "no machine runs the job at the moment: those that keep it are choosing one"
+    text = (
+        why
+        or "no machine runs the job at the moment: the machines that store it are electing a leader"
+    )
     return [{"code": "no-leader", "text": text, "tasks": tasks}]
 
 
@@ -43,9 +46,9 @@ def why_held(
 ) -> str:
     """Return why the output of a job is being held back, or "" if it is not.
 
-    After losing most of a job's replicas, the survivors continue on a provisional branch of its
-    log. The missing machines may be running the job too, so the output waits. `what` names the
-    delayed event in the sentence.
+    Several machines store a replica of the job's log. If most of them become unreachable, the rest
+    continue the job provisionally. The missing machines may be running the job too, so the output
+    is held back. `what` is the clause of the message that says what is delayed.
     """
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:
@@ -55,7 +58,7 @@ def why_held(
     who = (
         names(missing[:NAMED_MAX])
         if 0 < len(missing) <= NAMED_MAX
-        else "most machines that keep the job"
+        else "most machines that store the job"
     )
     wait = f"{lead.spec.options.alone_after_s:g} s"
     return (
@@ -78,8 +81,8 @@ def explain(
     """
     if lead.is_ending:
         text = (
-            why_held(lead, names, "its end counts")
-            or f"the job was stopped on {here}; its log is yet to say so"
+            why_held(lead, names, "the job's end becomes final")
+            or f"the job was stopped on {here}, but its log does not record that yet"
         )
         return [{"code": "ending", "text": text, "tasks": 0}]
     if lead.scheduler is None or lead.place is None:
@@ -137,7 +140,8 @@ def explain(
             where = f"running or queued on {some(peers, names)}"
             add("elsewhere", elsewhere, f"is {where}", f"are {where}")
         else:
-            # No peer has claimed the tasks yet, or this machine is still fetching their inputs.
+            # No other peer has reported that it holds the tasks yet, or this machine is still
+            # fetching their inputs.
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
     for stage in runner.queue.stages():
         options, slots = runner.store.stages[stage].options, runner.slots
@@ -152,15 +156,16 @@ def explain(
         )
         queued -= runner.queue.count(stage)
     if queued > 0:
-        # A task that asks for more cores than this machine has takes all of them, so it still fits.
+        # The number of cores is never a reason why a task can't run here. A task that asks for more
+        # cores than this machine has simply takes all of them.
         if runner.slots.total:
             add("no-free-slot", queued, "is waiting for a free core", "are waiting for a free core")
         else:
-            where = f"waiting for another machine: {here} runs none"
+            where = f"waiting for another machine: {here} runs no tasks"
             add("no-slot", queued, f"is {where}", f"are {where}")
     if lead.helpers is not None:
         for peer, reason in list(lead.helpers.reasons.items())[:PEERS_MAX]:
             reasons.append(
-                {"code": "peer", "text": f"{names([peer])} can't run it: {reason}", "tasks": 0}
+                {"code": "peer", "text": f"{names([peer])} can't run the job: {reason}", "tasks": 0}
             )
     return reasons

@@ -65,8 +65,9 @@ def make_readable(folder: int, name: str) -> None:
 
 
 def open_file(folder: int, name: str) -> FileIO:
-    """Open the file `name` in an open folder for reading. Raises OSError, also if it is not a
-    regular file.
+    """Open the file `name` in an open folder for reading.
+
+    Raises OSError if that fails, or if `name` is not a regular file.
     """
     fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=folder)
     if not stat.S_ISREG(os.fstat(fd).st_mode):
@@ -93,8 +94,10 @@ def walk(folder: int, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:
 
 
 def remove(path: Path) -> None:
-    """Remove a tree as far as possible, and ignore errors. No job may be able to replace the parent
-    folder of `path`.
+    """Remove a tree as far as possible, and ignore errors.
+
+    The parent folder of `path` is opened by its path, so it must be a folder that no job can
+    replace.
     """
     with suppress(OSError), opened(path.parent, "") as top:
         pending = [path.name]

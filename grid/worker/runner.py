@@ -2,7 +2,7 @@
 
 A peer (the daemon on one machine) has one `TaskRunner` for each job that it takes part in. On the
 job's leader, the scheduler fills the runner's queue with the calls that the script makes. On any
-other peer, the queue is filled with tasks that were granted to that peer. The runner works the same
+other peer, the queue is filled with tasks that the peer was given. The runner works the same
 way in both cases.
 
 Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
@@ -13,7 +13,7 @@ range waits in `Fetches` until the segment has been downloaded. `supervisor.py` 
 and handles their results and their deaths.
 
 - Until it is reported, every range is in one of four places: the queue, `Fetches`, a worker's
-  bundle, or the supervisor's list of reruns.
+  bundle, or the supervisor's list of reruns (tasks that wait for a fresh worker to run them again).
 - A worker receives a second bundle in advance only while its tasks are short.
 - The runner never unpickles anything, because the daemon must not run a job's code.
 - The scheduler, not the runner, decides whether a failed task is retried.
@@ -70,7 +70,7 @@ class TaskRunner:
         self.queue = TaskQueue()
         self.store = SegmentStore()
         self.has_gpu_sandbox = False
-        """True if tasks that ask for a GPU run in a second sandbox, with workers of their own."""
+        """True if tasks that ask for a GPU run in a second sandbox, which has its own workers."""
         self.closed = False
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
@@ -97,9 +97,9 @@ class TaskRunner:
     def drop(self, stage: int, lo: int, hi: int) -> None:
         """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were cancelled.
 
-        If all the remaining tasks of a bundle are discarded, a bundle that has not started is
-        revoked. A worker that is already running such a bundle is killed, unless its tasks are
-        known to be short.
+        This may discard all the remaining tasks of a bundle. If the worker has not started that
+        bundle, the bundle is taken back. If the worker is running it, the worker is killed, unless
+        the tasks are known to be short.
         """
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
@@ -172,7 +172,9 @@ class TaskRunner:
 
     @property
     def memory_bytes(self) -> int:
-        """The total memory that the running tasks and the reruns have declared in their options."""
+        """The total memory that the running tasks and the reruns have requested in their
+        options.
+        """
         reserved = sum(
             self.store.stages[work.stage].options.memory_bytes for work in self.supervisor.reruns
         )
@@ -180,7 +182,7 @@ class TaskRunner:
 
     @property
     def blocked(self) -> int:
-        """The number of workers whose task is waiting for calls that it has made itself."""
+        """The number of workers whose task has submitted further tasks and is waiting for them."""
         return sum(worker.blocked for worker in self.workers)
 
     def remaining_s(self) -> float:
@@ -197,7 +199,9 @@ class TaskRunner:
         return total
 
     def fail(self, error: Exception) -> None:
-        """Close the runner and raise `error` in the job's nursery, which ends the job here."""
+        """Close the runner and raise `error` in the job's nursery, which ends the job on this
+        peer.
+        """
 
         async def end() -> None:
             raise error
@@ -233,7 +237,7 @@ class TaskRunner:
     def _queued_by_sandbox(self) -> dict[bool, int]:
         """Count the queued tasks that need a GPU worker (key True) and the others (key False).
 
-        The keys are in the order in which the queue first has such tasks.
+        The first key is that of the task at the head of the queue.
         """
         if not self.has_gpu_sandbox:
             return {False: self.queue.total}
@@ -299,7 +303,8 @@ class TaskRunner:
             stage = self.store.stages[work.stage]
             for segment in stage.segments.overlapping(work.lo, work.hi):
                 at, end = max(work.lo, segment.first), min(work.hi, segment.end)
-                # A bundle has one segment and one attempt number, so the range is split further.
+                # All tasks of a bundle must share one segment and one attempt number (a count of
+                # retries), so the range is split further.
                 while at < end:
                     same = TaskRange(work.stage, at, stage.same_attempt(at, end))
                     given += self._give(worker, same, stage, stage.held[segment.first])
@@ -327,8 +332,9 @@ class TaskRunner:
         if stage.options.task_timeout_s:
             self.slots.timed.set()
         cpus = self._cpus_of(work.stage)
-        # A worker may postpone checking whether a task has modified a shared stored object. If that
-        # late check fails, tasks run twice, which is only safe for pure tasks.
+        # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
+        # that no task has modified one. If it postpones that check and the check then fails, tasks
+        # must run again. Only pure tasks (those that are safe to repeat) allow that.
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1

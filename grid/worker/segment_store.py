@@ -24,7 +24,8 @@ from grid.worker.segments import Segment, SegmentTable
 
 UNUSED_FUNCTIONS_MAX = 8
 """The number of functions that are kept after their stages are removed. A script's loop usually
-calls the same functions again, and they may have built up caches in the workers.
+calls the same functions again, and keeping a function preserves any caches that it has built up in
+the workers.
 """
 
 
@@ -39,7 +40,9 @@ class HeldSegment:
     ready: bool = False
     """True if the segment's bytes are on this machine and the inputs of its tasks are fetched."""
     digest: bytes = b""
-    """The BLAKE3 hash of the bytes, if known. Unlike `blob`, it does not imply a stored file."""
+    """The BLAKE3 hash of the segment's bytes, if known. Unlike `blob`, this field may be set even
+    if the bytes are not stored as a file.
+    """
 
 
 @dataclass(slots=True)
@@ -69,11 +72,11 @@ class HeldStage:
     """The attempt number of each task that is being retried, by task index."""
     stays_until_s: float = -math.inf
     """The time, on trio's clock, before which no other peer may steal this stage's tasks. It is set
-    when the tasks were sent here because their data is here.
+    when the tasks were sent to this machine because it holds their data.
     """
     probed: RangeSet | None = None
-    """The tasks whose results differed under `--verify`. Workers look for the cause when they run
-    these tasks (see `wire.Run.probe`).
+    """The tasks for which two machines returned different results under `--verify`. Workers look
+    for the cause when they run these tasks again (see `wire.Run.probe`).
     """
 
     def forget_attempts(self, lo: int, hi: int) -> None:
@@ -139,7 +142,8 @@ class SegmentStore:
         known = held.get(segment.first)
         if known is None:
             held[segment.first] = HeldSegment(segment, body, blob, holders, ready, digest or blob)
-        # Prefer the new source, because the peers that were named before may have left.
+        # The bytes are still missing, so use the new blob and holders. The holders that were named
+        # before may have left the grid.
         elif known.body is None:
             known.body, known.blob, known.holders, known.ready = body, blob, holders, ready
 
@@ -154,8 +158,9 @@ class SegmentStore:
                     payloads.release(held.body)
 
     def remove(self, stages: Iterable[int]) -> list[int]:
-        """Remove stages that have no tasks here, and return the numbers of the evicted
-        functions.
+        """Remove `stages`, which must have no tasks on this machine.
+
+        Return the numbers of the functions that are evicted as a result.
         """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)

@@ -38,22 +38,23 @@ class SegmentTable:
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._segments: list[Segment] = []
-        # Tasks finish roughly in order, and deleting from the front of a list is slow. This counts
-        # the leading entries that are removed but stay in the lists until `_compact` runs.
+        # Tasks finish roughly in order, so most segments are removed from the front, which is slow
+        # for a list. Such segments therefore stay in the lists until `_compact` runs, and
+        # `_removed` counts them.
         self._removed = 0
 
     def __len__(self) -> int:
         return len(self._segments) - self._removed
 
     def fits(self, segment: Segment) -> bool:
-        """Return True if the segment may be added: it is already here, or it overlaps no other."""
+        """Return True if the segment is already in the table, or overlaps no segment in it."""
         same = self.at(segment.first)
         if same is not None:
             return (same.first, same.count) == (segment.first, segment.count)
         return not self.overlapping(segment.first, segment.end)
 
     def add(self, segment: Segment) -> None:
-        """Add a segment, which may be here already. It must not overlap another one."""
+        """Add a segment, unless it is already in the table. It must not overlap another segment."""
         if self._removed == len(self._segments):
             self._compact()
         if not self._firsts or segment.first > self._firsts[-1]:
@@ -66,7 +67,7 @@ class SegmentTable:
         at = bisect_left(self._firsts, segment.first, self._removed)
         if at < len(self._firsts) and self._firsts[at] == segment.first:
             assert self._segments[at].count == segment.count, (
-                f"{segment} is not {self._segments[at]}"
+                f"{segment} and {self._segments[at]} start at the same task but differ in length"
             )
             return
         assert self.fits(segment), f"{segment} overlaps another segment"

@@ -23,10 +23,12 @@ from collections.abc import Callable, Iterable
 from grid.ipc.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
-"""The most ranges that one steal takes. It keeps their signed list to about a kilobyte."""
+"""The most ranges that one steal takes. The stolen ranges are sent as a signed list, which this
+limit keeps to about a kilobyte.
+"""
 SECONDS_MIN = 1e-9
 """The least duration assumed for a task. If no stage has an estimate, all tasks get this duration,
-so that half of the time means half of the tasks.
+so stealing half of the queued run time means stealing half of the tasks.
 """
 
 
@@ -117,7 +119,7 @@ class TaskQueue:
         return joined(taken[::-1])
 
     def remove(self, stage: int, lo: int, hi: int) -> None:
-        """Remove the tasks [lo, hi) of a stage, as far as they are queued."""
+        """Remove those of the tasks [lo, hi) of a stage that are queued."""
         ranges = self._stages.get(stage)
         if ranges is not None:
             self.total -= size_of(ranges.remove(lo, hi))

@@ -128,10 +128,10 @@ def test_peer_stopped_since_it_joined(grid: Grid) -> None:
         ("join --listen host:port", "is not an address"),
         ("join --slots 0", "slots"),
         ("join --memory 0", "is not a size"),
-        ("join -", "stdin held no invite"),
+        ("join -", "there is no invite on stdin"),
         ("join not-an-invite", "not an invite"),
         ("join grid1abc", "cut short"),
-        ("join --name \x1b[31m", "a name has"),
+        ("join --name \x1b[31m", "name must have"),
     ],
 )
 def test_wrong_use_is_one_line_and_status_2(grid: Grid, words: str, message: str) -> None:

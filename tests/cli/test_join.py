@@ -88,7 +88,7 @@ def test_settings_are_remembered_from_the_join_that_worked(grid: Grid) -> None:
 
     done = grid("join", "-d", "--slots", "9", FAKE_PORT_TAKEN="1")
     assert done.returncode == 1
-    assert "the port is taken. Choose another with: --listen" in error_line(done)
+    assert "the port is taken. Choose another address with: --listen" in error_line(done)
     grid(
         "join",
         "-d",

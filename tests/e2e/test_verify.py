@@ -144,7 +144,7 @@ def test_honest_differences_are_told_and_not_punished(three: list[Peer]) -> None
         "it reads the clock",
         "rounded differently",
         "nest make calls of their own",
-        "not verified as they vary",
+        "not verified because their results vary",
     ):
         assert words in done.err
     assert "quarantined" not in done.err

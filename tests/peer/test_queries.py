@@ -375,7 +375,7 @@ async def test_cancel_that_is_not_final_yet_says_when_it_counts(
     lead.replica.job_state.provisional = cast(Any, SimpleNamespace(groups=((IDS[0], IDS[1]),)))
     world.tell(peers[0], 1)
     with pytest.raises(
-        ControlError, match=r"was stopped here.*counts as cancelled once they are back"
+        ControlError, match=r"was stopped here.*becomes final once they are back"
     ) as caught:
         await peers[3].ask("cancel")
     assert caught.value.code == "not-final"

@@ -142,7 +142,7 @@ async def test_too_many_files_are_taken_from_the_fullest_folder(
     assert len(files) == 50
     assert {"a/report", "summary", "z/report"} < {file["name"] for file in files}
     assert error.startswith(
-        "253 of 303 files that the script left on this peer are lost: a job brings home at most 50 files"
+        "253 of 303 files that the script left on this peer are lost: a job can return at most 50 files"
     )
 
 

@@ -182,8 +182,9 @@ async def test_machines_say_so_when_two_admins_have_revoked_each_other(lab: Lab)
     lab.network.heal()
     await trio.sleep(SPREAD_S)
     for here, there, revoked in ((one, other, admin), (other, one, founder)):
-        assert f"{there.name} disagrees on who is a member: it has believed {revoked.name}" in str(
-            await here.ask("status", {})
+        assert (
+            f"{there.name} disagrees on who is a member: it has accepted statements "
+            f"signed by {revoked.name}" in str(await here.ask("status", {}))
         )
 
 

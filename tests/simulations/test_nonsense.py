@@ -52,7 +52,13 @@ SCENARIO = Scenario(
 )
 MESSAGES = 500
 PAUSE_S = 0.02
-ALLOWED = ("logged on h2", "a child on", "job 0", "the ledger:", "broke a rule and is given up")
+ALLOWED = (
+    "logged on h2",
+    "a child on",
+    "job 0",
+    "the ledger:",
+    "violated an invariant and was stopped",
+)
 """What becomes of the first job and its log, which believes its members, is another matter."""
 ANSWERS: dict[type, Any] = {
     Steal: Give | Nothing,

@@ -33,7 +33,7 @@ def test_job_is_served_until_its_time_is_over_on_the_last_machine():
         await trio.sleep(30)
         for host in story.hosts:
             assert await states(host) == ["removed"]
-            with pytest.raises(ControlError, match="its time was over"):
+            with pytest.raises(ControlError, match="its retention period had ended"):
                 await story.outcome(host)
 
     play(plot, 3)

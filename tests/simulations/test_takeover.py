@@ -281,7 +281,7 @@ def test_only_the_leader_or_the_submitter_has_a_job_prepared():
         await story.detach()
         job = JobId(bytes.fromhex(story.job.id))
         request = encode(Prepare(job, one.peer.replicas.get(job).key))
-        with pytest.raises(RemoteError, match="only the leader or the submitter"):
+        with pytest.raises(RemoteError, match="only a running job's leader or submitter"):
             await one.peer.mesh.request(two.identity.id, request, 1.0)
         assert isinstance(
             decode(await laptop.peer.mesh.request(two.identity.id, request, 1.0)), Prepared

@@ -23,6 +23,4 @@ async def test_a_fork_server_that_fails_names_a_replaced_package(tmp_path, monke
         nursery.start_soon(server.run)
         with pytest.raises(WorkerStartError, match=r"moved\.py") as caught:
             await server.wait_ready()
-    assert (
-        "installed again" in str(caught.value) and "grid leave" in str(caught.value)
-    ) == replaced
+    assert ("reinstalled" in str(caught.value) and "grid leave" in str(caught.value)) == replaced

@@ -1,13 +1,13 @@
 """Removes ended jobs when they expire, or when together they exceed their share of the disk.
 
 When the share is exceeded, jobs are evicted from the owner (the submitting user) whose jobs take
-the most space. One owner therefore can't push out the results of another who uses less. Among that
-owner's jobs, those whose results were already fetched (downloaded) are evicted first, and then the
-oldest.
+the most space. One owner therefore can't push out the results of another owner who uses less space.
+Among the chosen owner's jobs, those whose results were already fetched (downloaded) are evicted
+first, and then the oldest.
 
-A job's output files are blobs in the peer's content-addressed store. They are pinned while the job
-is kept, so the store can't evict them itself. The share is at most half of the store's quota, which
-always leaves room for running jobs.
+A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
+from the store's own eviction) while the job is kept, so only this module can free their space. The
+share of ended jobs is at most half of the store's quota, which always leaves room for running jobs.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ starts, as the free space plus the space that ended jobs already take.
 SHARE_BYTES_MIN: Final = 512 << 20
 DISK_SHARE_MIN: Final = 0.1
 """The share is never below `SHARE_BYTES_MIN` or this fraction of the whole disk, whichever is
-smaller. If other data has filled the disk, evicting a few small results would lose them without
-freeing useful space.
+smaller. Without a minimum, a disk that is full of other data would cause even small results to be
+evicted, although that frees almost no space.
 """
 KEPT_JOBS_MAX: Final = 100_000
 """Each job counts as at least 1 / KEPT_JOBS_MAX of the share. This bounds the number of jobs, and
@@ -48,8 +48,8 @@ REMOVALS_MAX: Final = 200
 """One sweep removes at most this many expired jobs, and evicts at most as many. The limit exists
 because a sweep blocks the peer's event loop.
 """
-EXPIRED: Final = "its time was over (grid join --keep)"
-NO_ROOM: Final = "room on the disk was short"
+EXPIRED: Final = "its retention period had ended (grid join --keep)"
+NO_ROOM: Final = "disk space was running low"
 
 
 class Retention:
@@ -122,8 +122,8 @@ class Retention:
             owner = max(by_owner, key=lambda owner: by_owner[owner].size)
             queue = queues[owner]
             if not queue or (not queue[0].fetched and 0 <= now_s - queue[0].since_s < FRESH_S):
-                # Wait until this owner's jobs may be evicted, rather than evict those of another
-                # owner.
+                # The owner who uses the most space has no job that may be evicted yet. Wait for a
+                # later sweep, rather than evict another owner's jobs.
                 break
             entry = queue.popleft()
             total.count(entry, -1)
@@ -151,11 +151,14 @@ class _Usage:
 
 
 def stored_bytes(store: BlobStore, blobs: Iterable[bytes]) -> int:
-    """Return the size of those of the blobs that are on this machine."""
+    """Return the total size of `blobs`, counting only those that are stored on this machine."""
     return sum(store.size(BlobId(blob)) or 0 for blob in blobs)
 
 
 def delete_pinned(store: BlobStore, owner: str) -> None:
-    """Release the blobs pinned under the name `owner`, and delete each once it has no other pin."""
+    """Unpin the blobs that are pinned under the name `owner`.
+
+    Each of these blobs is deleted as soon as no other pin protects it.
+    """
     store.pins.doom(owner)
     store.unpin(owner)

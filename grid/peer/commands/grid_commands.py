@@ -57,12 +57,12 @@ class GridCommands:
     members: Members
     wall_s: Callable[[], float]
     hand_over_files: Callable[[Note, bool], Awaitable[None]]
-    """A function that hands this machine's grid:// files over to others. If its flag is true, it
-    raises ControlError when files would be lost.
+    """A function that hands this machine's grid:// files over to other machines. If its second
+    argument is true, it raises ControlError when files would be lost.
     """
     hand_over: Callable[[Note, bool], Awaitable[None]]
-    """A function that hands the running jobs and tasks over to other machines. If its flag is true,
-    it also deletes this machine's membership.
+    """A function that hands the running jobs and tasks over to other machines. If its second
+    argument is true, it also deletes this machine's membership.
     """
     stop: Callable[[], None]
     refused: Callable[[], dict[str, dict[str, int]]]
@@ -107,8 +107,9 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # A lost machine is shown as gone unless it has answered, or unless a listed machine has
-            # its name. In the second case, it may have rejoined with a new identity.
+            # A machine with which contact was lost is shown as "gone", with two exceptions. It may
+            # just have answered. Or another listed machine may have the same name, which suggests
+            # that the lost machine has rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"
                 if peer in rows
@@ -135,8 +136,8 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
                 finding
             )
-        # Removed jobs are left out. Only their leaders were asked, so another machine may still
-        # have them.
+        # Removed jobs are left out rather than shown as removed. Only their leaders were asked, so
+        # another machine may still have a copy of such a job.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {
@@ -184,20 +185,22 @@ class GridCommands:
         if (alone or attached) and forget and not call.params.get("force"):
             names = ", ".join(run.spec.name for run in (*alone, *attached))
             hint = (
-                "wait until that has ended, have another machine join, or lose it with: grid "
-                "leave --forget --force"
+                "wait for these jobs to end, have another machine join, or abandon them with: "
+                "grid leave --forget --force"
             )
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
         await self.hand_over_files(note, forget and not call.params.get("force"))
         for run in alone:
             end = (
-                "is lost with this home's membership"
+                "will be lost, because this machine is giving up its membership"
                 if forget
-                else "goes on here when this machine joins again"
+                else "will continue when this machine joins again"
             )
-            await note(f"{run.spec.name} is on this machine alone: it {end}")
+            await note(f"{run.spec.name} is stored only on this machine, so it {end}")
         for run in attached:
-            await note(f"{run.spec.name} is driven by a process of this machine: it ends")
+            await note(
+                f"{run.spec.name} will end, because a process on this machine runs its script"
+            )
         await self.hand_over(note, forget)
         await call.reply({})
         self.stop()
@@ -211,11 +214,12 @@ class GridCommands:
         if not others:
             text, hint = (
                 "no other member found",
-                "start them; if they run, paste one's invite here: grid join - <<<INVITE",
+                "start the other machines' peers. If they are running, get an invite from "
+                "one of them and type: grid join - <<<INVITE",
             )
         outdated = await self.releases.outdated()
-        # Machines of another protocol version can't be connected to, which is no fault of the
-        # network.
+        # Machines with a different protocol version can't be connected to. That is not a network
+        # problem, so they are left out of the check for reachability.
         incompatible = {
             PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]
         }

@@ -5,11 +5,11 @@ replica. The peer that leads the log also runs the job's script.
 
 The life of a job:
 
-- `submission.py` turns a packed script into a signed job, and chooses its replicas.
-- `hosted_jobs.py` follows the logs that have a replica here. It starts a job's script when this
-  peer becomes the leader.
-- `led_jobs.py` connects such a run to other peers. It uses `verification.py` for `--verify`, and
-  `need_gate.py` for features that older peers lack.
+- `submission.py` turns a packed script into a signed job, and chooses the peers for its replicas.
+- `hosted_jobs.py` follows the logs that have a replica on this peer. It starts a job's script when
+  this peer becomes the leader.
+- `led_jobs.py` connects each job that this peer leads to the other peers. It uses `verification.py`
+  for `--verify`, and `need_gate.py` for features that older peers lack.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.
 

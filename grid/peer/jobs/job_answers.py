@@ -39,23 +39,27 @@ from grid.scheduler.waiting import explain, leaderless, why_held
 from grid.storage.job_output import JobOutput
 
 CANCEL_S: Final = 8.0
-"""The time to wait for a cancellation to be committed to the job's log. It is shorter than the time
-for which another peer waits for the answer.
+"""The time to wait for a cancellation to be committed to the job's log. It is shorter than the
+asking peer's timeout, so that the asker still gets an answer.
 """
 FILES_BYTES_MAX: Final = 512 << 10
-"""The size of one part of a list of output files. A message has room for twice as much."""
+"""A long list of output files is sent in parts of about this size, which is half of what fits into
+a message.
+"""
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000
-"""The number of archived jobs that are considered for a list that includes older jobs."""
+"""The most archived jobs that are considered when the asker wants older jobs to be listed too."""
 MATCHES_MAX: Final = 8
 """The number of archived jobs that a search by name, or by the start of an id, returns."""
-REMOVED_HINT: Final = "for its output and files, submit it again"
+REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
 
 
 class ListQuestion(msgspec.Struct, frozen=True):
-    """The parameters of the method "jobs". Releases that keep only recent jobs ignore them."""
+    """The parameters of the method "jobs". Older releases, which keep only recent jobs, ignore
+    them.
+    """
 
     older: bool = False
     """True to list as many jobs as fit into the answer, and not only the recent ones."""
@@ -69,8 +73,8 @@ class JobAnswers:
 
     jobs: JobRegistry
     check_cancel: Callable[[JobRun, PeerId, bool], None]
-    """A function that raises ControlError unless a member may cancel a job. Its flag is
-    `--force`.
+    """A function that raises ControlError unless a member may cancel a job. Its last argument is
+    true if the user passed `--force`.
     """
     refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
     """A function that returns which machines refuse to run a job, as reasons for `grid explain`."""
@@ -78,9 +82,10 @@ class JobAnswers:
     """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
-        """Return the answer to the question `method` that the member `asker` has about a job.
+        """Answer a question about a job from the member `asker`. `method` names the question.
 
-        Raises ControlError. Its code tells the asker whether another peer may have the answer.
+        Raises ControlError. The error's code tells the asker whether another peer may have the
+        answer.
         """
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
@@ -121,10 +126,10 @@ class JobAnswers:
                 return {"state": output.state}, b""
             case "explain":
                 return {"reasons": self._explain(run) if run is not None else []}, b""
-            # A replica that missed the end of the job asks for this.
+            # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
-        raise ControlError("unknown-method", f"a job has no {method!r}")
+        raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
 
     def _explain(self, run: JobRun) -> list[dict[str, Any]]:
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
@@ -141,7 +146,7 @@ class JobAnswers:
             question = msgspec.json.decode(message.params, type=Question)
             job = JobId(bytes.fromhex(question.job))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise RefusedError(f"not a question: {error}") from None
+            raise RefusedError(f"the question is malformed: {error}") from None
         result, body = await self.answer(
             job, message.method, msgspec.structs.asdict(question), peer
         )
@@ -150,7 +155,8 @@ class JobAnswers:
     def _list(self, question: ListQuestion) -> bytes:
         """Return as many rows of `grid jobs` as fit into a message.
 
-        Matches and running jobs come first, and then the newest of the ended jobs.
+        Running jobs and the jobs that match `question.match` come first. Ended jobs follow, newest
+        first.
         """
         archive = self.jobs.archived
         wanted = dict.fromkeys(
@@ -174,7 +180,7 @@ class JobAnswers:
         match method:
             case "poll":
                 if hosted.replica is not None and hosted.replica.empty:
-                    raise ControlError("not-here", "nothing of the job's log has reached this peer")
+                    raise ControlError("not-here", "this peer has not received the job's log yet")
                 history = hosted.history.hex()
                 params = await _verify_shown_output(hosted.output, history, params)
                 answer, body = await hosted.output.poll(
@@ -205,7 +211,7 @@ class JobAnswers:
         )
 
     async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
-        """Return the new output and progress of a job that is led here or has ended."""
+        """Return the new output and progress of a job that this peer leads or that has ended."""
         # Followers ask many times a second, so the cost must not grow with the number of stages.
         describe = (
             run.describe
@@ -216,8 +222,9 @@ class JobAnswers:
         params = await _verify_shown_output(source.output, history, params)
         answer, body = await source.output.poll(params)
         answer["history"] = params.get("history", history)
-        # If "history" is still in the parameters, the follower's output could not be verified yet,
-        # so it must poll again.
+        # `_verify_shown_output` leaves "history" in the parameters if it could not yet check the
+        # output that the follower has already shown. The follower must then poll again, so this
+        # answer is not the last.
         answer["final"] = answer["final"] and "history" not in params
         if source.output.held_from is not None and run is not None:
             answer["held"] = why_held(run, self.jobs.names)
@@ -244,7 +251,7 @@ class JobAnswers:
             return {"error": error}, printed
         if shown["leader"] != self.jobs.me.hex():
             text = (
-                "what tasks printed was kept only by the machine that ran the script, which "
+                "the tasks' output was stored only on the machine that ran the script, which "
                 "can't be reached"
             )
             raise ControlError(
@@ -255,7 +262,7 @@ class JobAnswers:
             what = (
                 f"no stage {stage}"
                 if found is None
-                else f"no task {task}, the stage has {found['total']}"
+                else f"no task {task}: that stage has {found['total']} tasks"
             )
             raise ControlError(
                 "unknown-task", f"the job has {what}", "list its stages with: grid show JOB"
@@ -271,22 +278,23 @@ class JobAnswers:
     async def _cancel(self, run: JobRun) -> None:
         """Cancel a job, and wait until the cancellation is committed to its log.
 
-        Before that, a new leader could take over without knowing of the cancellation. Raises
+        Until the commit, a new leader could take over without knowing of the cancellation. Raises
         ControlError if this peer loses the leadership, or if `CANCEL_S` passes.
         """
         run.end(CANCELLED, None, "")
         with trio.move_on_after(CANCEL_S):
             while run.output.outcome is None:
                 if run.abandoned:
-                    raise ControlError("not-leader", "the job got another leader")
+                    raise ControlError("not-leader", "another peer has become the job's leader")
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
         if run.output.outcome is None:
-            held = why_held(run, self.jobs.names, "it counts as cancelled")
+            held = why_held(run, self.jobs.names, "the cancellation becomes final")
             text = (
-                f"the job was stopped here, but isn't cancelled for good yet{held and ': '}{held}"
+                f"the job was stopped here, but its cancellation isn't final yet"
+                f"{held and ': '}{held}"
             )
-            raise ControlError("not-final", text, "to see whether it is: grid show JOB")
+            raise ControlError("not-final", text, "check the job's state with: grid show JOB")
 
 
 def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
@@ -310,16 +318,18 @@ def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:
 async def _verify_shown_output(
     output: JobOutput, history: str, params: dict[str, Any]
 ) -> dict[str, Any]:
-    """Check that a follower's earlier output matches this peer's, and return the poll to serve.
+    """Check that the output which a follower has already shown matches this peer's output.
+
+    Return the parameters with which to serve the follower's poll.
 
     After a network split, a job can have several branches (separate histories) with different
     output. `history` names the branch that this peer has. If the poll names another branch, the
-    hashes in its "shown" are compared with the output here.
+    hashes in the parameter "shown" are compared with this peer's output.
 
     - If the branch or the output matches, the parameters are returned without "history".
     - If this peer has less output so far than the follower has shown, the returned parameters keep
       "history" and request no output. The check is then repeated at the next poll.
-    - If the output differs, or a part of it is missing here, ControlError is raised.
+    - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """
     _check_here(output, params)
     if params.get("history", history) == history:
@@ -332,8 +342,8 @@ async def _verify_shown_output(
             raise ControlError("not-here", "this peer lacks a part of the job's output")
         if digest_of(data) != digest:
             text = (
-                "the output so far is not the job's: this machine had lost the others, and they "
-                "went on without it"
+                "the output so far is not the job's: this machine was cut off, and the other "
+                "machines continued the job without it"
             )
             raise ControlError("other-output", text, "for the whole output, type: grid result JOB")
     return {key: value for key, value in params.items() if key != "history"}
@@ -345,15 +355,15 @@ def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
     """
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
-        raise ControlError("not-here", "no peer that answers has that part of the job's output")
+        raise ControlError("not-here", "no reachable peer has that part of the job's output")
 
 
 def _files(outcome: Outcome | None, first: int) -> Reply:
     """Return the job's output files from index `first` on, as many as fit into a message.
 
     The body of the reply is b"more" or b"end". Older releases don't split the list. Their questions
-    arrive with `first` = -1, and get the whole list with an empty body. They also answer every
-    question in that form.
+    arrive with `first` = -1, and get the whole list with an empty body. When an older release is
+    asked, it likewise returns the whole list with an empty body.
     """
     files = outcome.files if outcome else ()
     if first < 0:

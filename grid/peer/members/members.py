@@ -5,10 +5,10 @@ share. When the roster changes, this module reacts as follows:
 
 - Connections to a revoked machine are closed, and the jobs that it submitted are cancelled by their
   current or next leader.
-- Other jobs treat the revoked machine as if it had crashed. The signatures that it made as one of
-  their replicas remain valid.
-- If this machine itself was revoked, the peer stops. That requires the signed revocation. Being
-  refused by another peer is never enough.
+- Other jobs treat the revoked machine as if it had crashed. If it stored a replica of a job's log,
+  the signatures that it made in that role remain valid.
+- If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
+  revocation, and never merely because another peer refuses it.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ class Members:
     def _changed(self) -> None:
         """Act on a change of the roster."""
         if self.membership.amendments.is_revoked(self.membership.chain):
-            self.presence.tell("this machine was thrown out of the grid; its peer stops")
+            self.presence.tell("this machine was revoked from the grid, so its peer is stopping")
             self.stop()
             return
         self.mesh.recheck()
@@ -133,20 +133,21 @@ class Members:
             self._end_if_revoked(job)
 
     def _disagrees(self, peer: PeerId, admin: bytes) -> None:
-        """Warn the user that `peer` has accepted statements from an admin who is revoked here.
+        """Warn the user that `peer` has accepted statements from an admin whom our roster revokes.
 
-        No rule can decide which side is right (see docs/design/network.md), so a person must.
+        No rule can decide which side is right (see docs/design/network.md), so a person must
+        decide.
         """
         if peer not in self._disagreeing:
             self._disagreeing = {peer, *self._disagreeing.intersection(self.mesh.connected())}
             name, revoked = self.presence.name(peer), self.out.get(peer_id(admin)) or "an admin"
             what = (
-                f"{name} disagrees on who is a member: it has believed {revoked}, which is "
-                "revoked here"
+                f"{name} disagrees on who is a member: it has accepted statements signed by "
+                f"{revoked}, which this machine considers revoked"
             )
             self.presence.tell(
-                f"{what}. On whichever is wrong, type grid leave --forget, and join with a new "
-                "invite"
+                f"{what}. Decide whether this machine or {name} is wrong. On the wrong machine, "
+                "type grid leave --forget, and join with a new invite"
             )
 
     def _revoked_machines(self) -> dict[PeerId, str]:
@@ -165,13 +166,14 @@ class Members:
         if entry is not None and entry.live and self.membership.amendments.is_revoked(entry.chain):
             self.stop_helping(job)
             if (run := self.jobs.led.get(job)) is not None:
-                run.end(CANCELLED, None, "the machine that submitted it was revoked", "revoked")
+                run.end(CANCELLED, None, "the job's submitter was revoked", "revoked")
 
     def _statements_for(self, chain: Chain) -> bytes:
-        """Return the roster statements to send to a connecting machine that presents `chain`.
+        """Return the roster statements to send to a connecting machine.
 
-        A member gets a page of the roster, and a revoked member gets the proof of its revocation. A
-        stranger gets nothing.
+        `chain` is the chain of certificates that the machine presents. A member gets the first part
+        of the roster, and a revoked member gets the proof of its revocation. A stranger gets
+        nothing.
         """
         known = self.membership.amendments
         try:

@@ -1,16 +1,16 @@
-"""Upgrades a peer's home folder that an earlier release wrote to the format of this release.
+"""Upgrades a peer's home (its data folder) from an earlier release's format to the current one.
 
 `migrate` runs before the peer starts. One number, in the home's file `format`, is the version of
 everything that the home stores. To change what is stored, raise `FORMAT` in `grid/peer/home.py` and
 add a step to `STEPS`.
 
-Homes of formats 1 and 2 have no such file. They may even mix both formats, because the release that
-wrote format 2 also ran on homes of format 1. A step for them must therefore inspect the data.
-`format1.py` is that step, and it uses `format1_restart.py` and `format1_trust.py`. `durable.py` has
-crash-safe file operations for steps.
+Homes of formats 1 and 2 have no `format` file. They may even mix both formats, because the release
+that wrote format 2 also ran on homes of format 1. The step that upgrades these homes must therefore
+inspect the data to tell the formats apart. That step is in `format1.py`, which uses
+`format1_restart.py` and `format1_trust.py`. `durable.py` has crash-safe file operations for steps.
 
-The new number is written only after all its steps have finished, so a migration that was killed
-runs again at the next start. Each step must therefore follow these rules:
+A format's number is written only after all steps for that format have finished, so a migration that
+was killed runs again at the next start. Each step must therefore follow these rules:
 
 - It is idempotent: it finishes correctly from any state in which it may have been killed.
 - Everything that it has written is durable by the time that it returns.
@@ -39,10 +39,10 @@ STEPS: Final[dict[int, list[Step]]] = {
 
 
 def migrate(home: Home, progress: Progress) -> None:
-    """Upgrade the home to `FORMAT` if it is older. The caller must hold the home's lock.
+    """Upgrade the home to `FORMAT` if its format is older. The caller must hold the home's lock.
 
-    Raises ConfigError if the home is newer, or if the disk fails. After a disk failure, the
-    migration can safely be repeated.
+    Raises ConfigError if the home has a newer format, or if the disk fails. After a disk failure,
+    the migration can safely be repeated.
     """
     for number in range(home.read_format() + 1, FORMAT + 1):
         try:

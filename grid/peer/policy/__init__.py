@@ -3,6 +3,6 @@
 - `access.py` says who may send each type of message, and which peers may run a job.
 - `trust.py` stores the list that `grid trust` edits.
 - `shares.py` decides which folders and GPUs the jobs' sandboxes can access.
-- `quarantine.py` bars the peers that were proven to have returned a wrong result.
+- `quarantine.py` temporarily bars peers that were proven to have returned a wrong result.
 - `refusals.py` summarises the network traffic that this peer has rejected.
 """

@@ -1,13 +1,15 @@
-"""Finds out whether this machine can start a job, by trying it.
+"""Finds out whether this machine can start a job, by trying to start it.
 
-A job's leader asks this question before it hands the job over to another machine, and so does `grid
-submit -d` before it lets the user switch off. No list of conditions could answer it. The job's
-Python may be missing, the package index may be unreachable, the disk may be full, and the sandbox
-or a worker may fail to start.
+A job's leader asks for this check before it hands the job over to another machine. `grid submit -d`
+also asks for it, before it tells the user that their own machine may be switched off. A fixed list
+of conditions would not be enough, because too much can go wrong. The job's Python may be missing,
+the package index may be unreachable, the disk may be full, and the sandbox or a worker may fail to
+start.
 
 A *trial* therefore does everything that a leader does before it runs the script. It opens a
-workspace with the job's Python, packages and input files, starts one worker process, and closes
-everything again. The installed packages stay in the cache, so a later takeover is quick.
+workspace (a folder with the job's Python, packages and input files), starts one worker process, and
+closes everything again. The installed packages stay in the cache, so this machine can later take
+over the job quickly.
 
 A trial runs only on request. After a failure, the answer stays "unable" until a later trial
 succeeds, and the pause between trials doubles. A job that waits for days thus causes few
@@ -42,7 +44,9 @@ RETRY_S_MIN: Final = 10.0
 RETRY_S_MAX: Final = 300.0
 """The longest pause between trials. It bounds how long a job waits after a machine is repaired."""
 REASON_CHARS_MAX: Final = 1_000
-"""The length to which a reason is cut. The few lines of an error from the installer uv fit."""
+"""The length to which the reason for a failure is cut. It is enough for the few lines of an error
+from uv, the package installer.
+"""
 
 PREPARING: Final = Prepared("preparing")
 READY: Final = Prepared("ready")
@@ -89,21 +93,23 @@ class Readiness:
         entry = self.jobs.board.get(job)
         if entry is None or not entry.live or peer not in (entry.leader, first_leader(entry.spec)):
             raise RefusedError(
-                "only the leader or the submitter of a running job may have it prepared"
+                "only a running job's leader or submitter may ask a peer to prepare the job"
             )
-        unseal(entry.spec, request.key)  # A wrong key is the sender's fault, not this machine's.
+        # Check the job's encryption key before the trial. A wrong key is the sender's fault, and
+        # must not make this machine count as unable to start the job.
+        unseal(entry.spec, request.key)
         return self.check(job, entry.spec, request.key)
 
     def check(self, job: JobId, spec: JobSpec, key: bytes) -> Prepared:
-        """Return whether this machine is ready, unable or still preparing, and start a trial if
-        due.
+        """Return whether this machine is ready for the job, unable to start it, or still preparing.
 
-        The trial runs in the background. `key` decrypts the job's environment variables.
+        If a trial is due, start it in the background. `key` decrypts the job's environment
+        variables.
         """
         if refusal := self.services.refusal(spec):
             return unable(refusal.reason)
         if self.is_leaving():
-            return unable("it is leaving the grid")
+            return unable("the machine is leaving the grid")
         record = self._record(job)
         if (
             record.answer != READY
@@ -115,8 +121,8 @@ class Readiness:
         return record.answer
 
     def is_in_doubt(self, job: JobId) -> bool:
-        """Return True if the last attempt to start the job here failed, or the first is still
-        running.
+        """Return True if the last attempt to start the job failed, or the first trial is
+        unfinished.
         """
         return job in self._records and self._records[job].answer != READY
 
@@ -131,8 +137,9 @@ class Readiness:
         record.retry_at_s = trio.current_time() + record.pause_s
 
     def count_interruption(self, job: JobId) -> int:
-        """Count one more failure of the job's workers while its script ran here. Return the
-        total.
+        """Record that workers failed to start while the job's script was running on this machine.
+
+        Return how often that has happened for this job.
         """
         record = self._record(job)
         record.interruptions += 1
@@ -175,8 +182,9 @@ class Readiness:
             return [peer for peer in known if peer != services.me]
 
         data = JobData(job, services.store, services.fetcher, holders)
-        # This peer may be running tasks of the job in another workspace. The trial pins its files
-        # under a name of its own, so that closing it doesn't release the files of that workspace.
+        # This peer may be running tasks of the job in another workspace. Files are pinned
+        # (protected from eviction) under an owner's name. The trial uses its own name, so that its
+        # end doesn't release the files of the other workspace.
         data.owner = f"trial:{job.hex()}"
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:

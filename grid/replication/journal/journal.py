@@ -77,7 +77,9 @@ class ReplicaInfo(codec.Struct, frozen=True):
 
     job: bytes
     branch: Branch
-    """The history of the job that this log belongs to (see `grid.protocol.branches`)."""
+    """The branch that this log belongs to. A job gets a new branch (a separate history) when it
+    continues without most of its replicas. See `grid.protocol.branches`.
+    """
     node: NodeId
     signed: SignedSpec
     """The job's description, signed by its submitter."""
@@ -90,7 +92,7 @@ class ReplicaInfo(codec.Struct, frozen=True):
 
 
 class _Format(codec.Struct, array_like=True, frozen=True):
-    """The first field of the first frame, which is the same in all versions of the format."""
+    """The start of the first frame: the format's version. It is encoded alike in all versions."""
 
     format: int
 
@@ -176,7 +178,7 @@ class Journal:
             except OSError as error:
                 if not self.stuck:
                     log.warning(
-                        "job %s: this machine can't write its log and tries again: %s",
+                        "job %s: this machine can't write the job's log, and will retry: %s",
                         self.info.job.hex()[:8],
                         error,
                     )
@@ -241,8 +243,9 @@ class Journal:
         self._write_mark()
 
     def _write_mark(self) -> None:
-        """Update the mark. Errors are ignored, because an outdated mark is still a true lower
-        bound.
+        """Record in the file `mark` how much of the log has been synced.
+
+        Errors are ignored, because an outdated mark is still a correct lower bound.
         """
         with suppress(OSError):
             write_all(self._disk, self._mark_fd, pack_mark(self._generation, self._size), 0)
@@ -292,7 +295,7 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
         first = codec.decode(frames.payloads[0], _First)
         if generation > first.generation:
-            raise JournalDamaged("an older file stands in the place of this replica's journal")
+            raise JournalDamaged("this replica's journal has been replaced by an older copy")
         if generation == first.generation and (why := frames.damage(synced_bytes)):
             raise JournalDamaged(f"this replica's journal is damaged: {why}")
         records = [
@@ -302,7 +305,7 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
         ]
         return first, Durable((*first.records, *records))
     except (CodecError, InvariantError) as error:
-        raise JournalDamaged(f"no member of a group wrote this journal: {error}") from error
+        raise JournalDamaged(f"this replica's journal has invalid content: {error}") from error
 
 
 def _read_file(path: Path, disk: Disk) -> bytes:

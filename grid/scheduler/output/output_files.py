@@ -1,10 +1,11 @@
 """Stores the files that a job has created or changed, so that its user can download them.
 
-The script runs in a private copy of the job's folders. When it has ended, the peer that ran it
-calls `keep_output`, which turns the new and changed files into durable blobs. Small files are
-packed together, so that a million files need only about five hundred synchronous disk writes. The
-job's outcome lists the files. If that list is long, it is stored in blobs too
-(`grid.protocol.listing`). If some files can't be stored, the job's error says how many and why.
+The script runs in a private copy of the job's folders. When the script has ended, the peer that ran
+it calls `keep_output`, which turns the new and changed files into durable blobs (files named by
+their hash). Small files are packed together, so that a million files need only about five hundred
+synchronous disk writes. The job's outcome, which is the record of how the job ended, lists the
+files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
+can't be stored, the job's error says how many and why.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
@@ -51,8 +52,8 @@ NAMED_FILES_MAX: Final = 10_000
 download only files that are listed directly.
 """
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
-"""The room that is reserved for an outcome's other fields, both in the log's last entry and in the
-answer to a command.
+"""The space that is reserved for an outcome's fields other than its list of files. The whole
+outcome must fit into one entry of the job's log, and into one answer to a command.
 """
 _TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
 
@@ -60,10 +61,10 @@ _TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
 async def keep_output(
     place: Workspace, root: Path, services: Services, owner: str
 ) -> tuple[tuple[OutputFile, ...], str]:
-    """Store the new and changed files below `root`, and pin their blobs for `owner`.
+    """Store the new and changed files below `root` as blobs.
 
-    Returns the value for `Outcome.files`, and an error message that is empty if all files were
-    stored.
+    The blobs are pinned (protected from eviction) under the name `owner`. Returns the value for
+    `Outcome.files`, and an error message that is empty if all files were stored.
     """
     # The script may have removed its own folder.
     if not os.path.lexists(root):  # noqa: ASYNC240
@@ -72,7 +73,7 @@ async def keep_output(
         with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
             return await _keep(place, top, root, services, owner)
     except (OSError, PeerError, trees.TooDeepError) as error:
-        return (), f"the files that the script left can't be kept: {in_one_line(error)}"
+        return (), f"the script's output files can't be stored: {in_one_line(error)}"
 
 
 async def _keep(
@@ -87,7 +88,7 @@ async def _keep(
     )
     if passed := tally.passed():
         why = (
-            f"a job brings home at most {passed}. Write fewer or smaller files, or write to grid://"
+            f"a job can return at most {passed}. Write fewer or smaller files, or write to grid://"
         )
         found = await trio.to_thread.run_sync(within_limits, found)
     try:
@@ -105,7 +106,7 @@ async def _keep(
             )
             blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
             if services.store.size(stored) != blob.size:
-                raise PeerError(f"{batch[0][0]} was still written to when the script had ended")
+                raise PeerError(f"{batch[0][0]} was still being written after the script had ended")
             start = 0
             for name, mode, length, time_ns in batch:
                 relative = (
@@ -216,8 +217,9 @@ def _batches(found: list[Found]) -> Iterator[list[Found]]:
 
 
 def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
-    """Concatenate the files of a batch into `path`. A link contributes its target, and a folder
-    nothing.
+    """Concatenate the files of a batch into `path`.
+
+    For a symbolic link, the path of its target is written. For a folder, nothing is written.
     """
     with path.open("wb") as pack:
         for parent, files in groupby(batch, lambda file: file[0].rpartition("/")[0]):
@@ -227,7 +229,9 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
                         not stat.S_ISDIR(mode)
                         and pack.write(_content(folder, root, name, mode, length + 1)) != length
                     ):
-                        raise PeerError(f"{name} was still written to when the script had ended")
+                        raise PeerError(
+                            f"{name} was still being written after the script had ended"
+                        )
 
 
 def _content(folder: int, root: Path, name: str, mode: int, bytes_max: int) -> bytes:

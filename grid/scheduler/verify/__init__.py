@@ -14,12 +14,12 @@ one task in a *ballot*. Votes are counted by owner, not by machine.
 2. After enough valid results in a row, the peer is *trusted*, and only a random sample of its
    results is checked. The leader draws the sample after the results have arrived, so the peer can't
    know when it is safe to lie.
-3. A sample catches a liar only after several lies. Results therefore wait briefly in *escrow* until
-   the checks around them have passed. If the peer is caught, its waiting results are discarded and
-   computed again.
+3. A sample catches a liar only after several lies. Each result therefore waits briefly in *escrow*,
+   until the sampled results that the same peer returned before it and shortly after it have passed
+   their checks. If the peer is caught, its waiting results are discarded and computed again.
 4. If two votes differ, the task is *probed*: it runs again while the worker watches for honest
-   causes, such as reading the clock. A peer is quarantined only if a quorum contradicts it and no
-   honest cause is found.
+   causes, such as reading the clock. A peer is quarantined (barred from the job) only if a quorum
+   contradicts it and no honest cause is found.
 
 The invariant. The scheduler receives a result only together with a *ruling*, which names the peers
 that vouch for the result. Those peers are written to the job's log before the result is. If all of
@@ -31,13 +31,14 @@ the leader asks peer B, which returns 144. The leader and B then probe the task.
 neither sees anything that could vary. The script receives 144, A is quarantined, and A's results in
 escrow are computed again.
 
-Other packages import only `gate.py`, which builds the job's gate. The other files are:
+Other packages import only `gate.py`. It builds the job's gate, the object through which all results
+pass on their way to the scheduler. The other files are:
 
 - `verifier.py` turns the workers' reports into votes, and passes decided results to the scheduler.
 - `validator.py` decides which results are checked and by which peer. Read it first.
 - `ruling.py` decides a task whose results differ.
 - `differences.py` looks for an honest explanation in the bytes of two results.
-- `escrow.py` holds results back until the checks around them have passed.
+- `escrow.py` holds a peer's results back until the checks of its neighbouring results have passed.
 - `trust.py` tracks how far each peer is trusted.
 - `owners.py` decides which machines count as one owner.
 - `assignment.py` hands out checks and new tasks.

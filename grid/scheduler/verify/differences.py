@@ -22,10 +22,10 @@ from grid.ipc.verification import FLAGS_AT, NUMERIC
 
 ROUNDING: Final = "floating-point numbers are rounded differently"
 DRIFT: Final = "only floating-point numbers differ, and rounding errors can grow"
-ORDER: Final = "the same items come in another order"
-FILES: Final = "what it prints, writes or stores differs"
-CLASSES: Final = "the state of their classes differs"
-LARGE: Final = "they are too large to tell why"
+ORDER: Final = "the same items appear in a different order"
+FILES: Final = "the task's printed output, written files or stored data differ"
+CLASSES: Final = "the classes in the results differ in their state"
+LARGE: Final = "the results are too large to find the cause"
 
 BYTES_MAX: Final = 16 << 20
 OPCODES_MAX: Final = 20_000
@@ -76,7 +76,8 @@ def explain(right: bytes, other: bytes) -> str:
         return FILES
     if ours == theirs and HEAD.unpack_from(right)[-1]:
         return CLASSES
-    # One pickle refers to a single object twice where the other has two equal objects.
+    # Here the values are the same, but one pickle refers twice to a single object where the other
+    # pickle has two equal objects. That difference is harmless.
     if our_gets != their_gets and {*ours} == {*theirs}:
         return ORDER
     if ours == theirs:
@@ -154,8 +155,9 @@ def _is_close(ours: Atom, theirs: Atom) -> bool:
         if len(a) % size == 0:
             places = range(0, len(a), size * (1 + len(a) // size // SAMPLES_MAX))
             u, v = ([struct.unpack_from(kind, data, at)[0] for at in places] for data in (a, b))
-            # Integers look like tiny numbers when they are read as floats, and would all seem
-            # close. So at least one number must have a plausible size.
+            # An array of integers looks like tiny numbers when it is read as floats, so any two
+            # such arrays would seem close. At least one number must therefore be large enough to be
+            # a plausible float.
             if any(abs(number) > 1e-30 for number in u + v) and _are_close(u, v):
                 return True
     return False

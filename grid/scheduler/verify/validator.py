@@ -12,8 +12,8 @@ asked to run the task again. A ballot ends with a *ruling*, which says which res
 - The validator asks one checker at a time, until there is a ruling.
 - If two votes differ, the ballot is *disputed*. The task is then *probed*: it runs again while the
   worker watches for honest causes of the difference, such as reading the clock.
-- An undisputed result waits briefly in its author's `Escrow`. If the author is caught lying during
-  that time, the task is checked again.
+- An undisputed result is held back briefly in its author's `Escrow`. If the author is caught lying
+  during that time, the task is checked again.
 
 The `Verifier` on the job's leader calls this module. The module does no I/O, and takes the time and
 the random generator as arguments.
@@ -44,19 +44,22 @@ PATIENCE_TASKS: Final = 6
 another checker is asked. The time doubles with each unanswered request.
 """
 DRAW_RESULTS: Final = 2048
-"""Tiny tasks are cheaper to check in ranges, so consecutive results may share one random draw. The
-range grows by one task for every `DRAW_RESULTS` results that the peer has returned in the stage. A
-liar that falsifies whole ranges gains only 7 more undetected lies for every 2,048 results.
+"""Tiny tasks are cheaper to check in ranges, so one random draw may decide whether a whole range of
+consecutive results is checked. The range grows by one task for every `DRAW_RESULTS` results that
+the peer has returned in the stage. Longer ranges help a liar only slightly: by falsifying whole
+ranges, it gains 7 more undetected lies for every 2,048 results.
 """
 VARYING_MIN: Final = 3
 """After honest machines have disagreed on this many tasks, the whole stage is assumed to vary."""
 
 
 class Conditions(NamedTuple):
-    """The circumstances of one stage at the moment of a call."""
+    """The current state of one stage (the tasks of one `map`, say), as the caller sees it."""
 
     able: Mapping[PeerId, bytes]
-    """The peers that can run the stage's tasks, each with the owner that it counts as."""
+    """The peers that can run the stage's tasks, each mapped to its owner. Votes are counted by
+    owner, so that one person's machines can't confirm each other.
+    """
     task_s: float
     """The typical duration of a task."""
     now_s: float
@@ -72,7 +75,7 @@ class Decision(NamedTuple):
     votes: Sequence[Vote]
     """All runs of the task, including those that lost."""
     liars: Sequence[PeerId] = ()
-    """The peers that this ruling has quarantined."""
+    """The peers that this ruling has quarantined, which bars them from the job."""
 
 
 class Validator:
@@ -103,8 +106,8 @@ class Validator:
         self._me = me
         self._rng = rng
         self._explain = explain
-        # Helpers are still connecting until this time, so a dispute must not yet conclude that
-        # there is no other peer to ask.
+        # Other peers may still be connecting until this time. Before it, a dispute must not be
+        # decided on the grounds that there is no other peer to ask.
         self._complete_s = now_s + PATIENCE_S
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
             lambda: defaultdict(Escrow)
@@ -123,8 +126,8 @@ class Validator:
 
     def _trusts(self, peer: PeerId, stage: int) -> bool:
         """Return True if it is enough to check a sample of the peer's results in this stage."""
-        # No peer can earn trust with results that never agree. Spot checks therefore trust every
-        # peer that has not lost its trust.
+        # If a stage's results always vary, no peer can earn trust in it. With `--verify spot`,
+        # every peer is therefore trusted in such a stage, unless it has lost its trust.
         if self.varies(stage) and self.mode.is_spot:
             return self.trust.streaks.get(peer, 0) >= 0
         return self.trust.trusts(peer, stage, self.mode) and not self._disputes[peer]
@@ -253,12 +256,14 @@ class Validator:
         )
 
     def _advance(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
-        """Rule on each task's ballot or ask its next checker. Return the ballots that this
-        closes.
+        """Rule on each task's ballot, or ask the ballot's next checker.
+
+        Return a decision for each ballot that is closed as a result.
         """
         if not tasks:
             return []
-        # Lots are drawn by owner, so that an owner with many machines is not chosen more often.
+        # The random order of checkers is drawn by owner, so that an owner with many machines is not
+        # chosen more often.
         lots = {owner: self._rng.random() for owner in now.able.values()}
         order = sorted(now.able, key=lambda peer: (lots[now.able[peer]], self._rng.random()))
         decisions = []
@@ -319,10 +324,10 @@ class Validator:
     def _dispute(
         self, ballot: Ballot, votes: list[Vote], peers: list[PeerId], now: Conditions
     ) -> Ruling | None:
-        """Return the ruling on a disputed ballot, or return None and choose the next peer to probe
-        it.
+        """Return the ruling on a disputed ballot.
 
-        The leader acts as the referee if it can run the task, and it is asked first.
+        If there is no ruling yet, return None and choose the next peer to probe the task. If the
+        leader can run the task, it acts as the referee and is asked first.
         """
         referee = self._me if self._me in peers else None
         probes = {vote.peer: vote for vote in votes if vote.probed}

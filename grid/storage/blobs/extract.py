@@ -1,14 +1,14 @@
 """Copies a job's input files out of a pack into the job's input folder.
 
-A pack is a blob that holds the contents of one or more input files, one after the other.
+A pack is a stored file that holds the contents of one or more input files, one after the other.
 `inputs.py` calls this module from a thread, because every function here blocks.
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.
 - Each file appears under its final name complete and read-only, or not at all.
-- A task that runs as root can write even to a read-only file. Each file is therefore a copy and
-  never a hard link to the pack. On file systems that support it, the kernel lets the copy share
-  disk blocks with the pack until it is changed.
+- A task that runs as root can write even to a read-only file, so it could corrupt the pack through
+  a hard link. Each file is therefore a copy. On file systems that support it, the copy shares
+  disk blocks with the pack until the copy is changed.
 """
 
 from __future__ import annotations
@@ -44,8 +44,9 @@ class Extractor:
         os.close(self._root)
 
     def extract(self, source: int, file: InputFile) -> None:
-        """Copy one input file out of the pack that is open as the descriptor `source`. Raises
-        OSError.
+        """Copy one input file out of a pack. `source` is the pack's open file descriptor.
+
+        Raises OSError.
         """
         name = self._enter(file.name)
         temp = f".grid-{next(_numbers)}.tmp"
@@ -58,9 +59,7 @@ class Extractor:
             raise
 
     def _enter(self, name: str) -> str:
-        """Create and open the parent folder of the file `name`, and return the last part of the
-        name.
-        """
+        """Create and open the parent folder of the file `name`, and return the file's base name."""
         folder, _, last = name.rpartition("/")
         if folder != self._parent_name:
             opened = os.dup(self._root)

@@ -1,4 +1,6 @@
-"""The messages between the daemon and a zygote, the process that forks a job's workers and driver.
+"""The messages between the daemon and a zygote, the process that forks a job's other processes.
+
+Those processes are the workers, which run tasks, and the driver, which runs the job's script.
 
 The daemon sends orders over a Unix socket, and the zygote answers with reports. An order to fork
 comes with the new child's file descriptors. The order and its descriptors are sent in one system
@@ -74,7 +76,10 @@ class OrderReader:
         self._fds: deque[int] = deque()
 
     def read(self) -> list[tuple[Any, list[int]]] | None:
-        """Read from the socket once, and return the complete orders, or None if it has closed."""
+        """Read from the socket once, and return each complete order with its descriptors.
+
+        Return None if the daemon has closed the socket.
+        """
         data, ancillary, _, _ = self._control.recvmsg(
             64 << 10, socket.CMSG_SPACE(FDS_MAX * array.array("i").itemsize)
         )

@@ -1,4 +1,4 @@
-"""The startup steps that a job's workers and its driver have in common.
+"""The startup steps shared by a job's workers and its driver (the process that runs the script).
 
 A newly forked process first receives a `wire.Setup` message from the daemon. It uses the message to
 recreate the conditions under which the user would have run the script directly: the environment
@@ -34,7 +34,8 @@ def start_child(channel: Channel) -> wire.Setup:
         del os.environ[umask.VARIABLE]
     paths.set_sealed([setup.env[name] for name in setup.sealed])
     time.tzset()
-    # This machine may not have the submitter's locale.
+    # Errors are ignored, because this machine may not have the locale of the user who submitted the
+    # job.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
     if setup.base_snapshot:

@@ -41,16 +41,16 @@ POLLED_SETTERS = (
     "warnings.filterwarnings",
     "warnings.resetwarnings",
 )
-"""The setters that are patched only in workers. A script's process detects these changes by polling
-at each grid call, which would be too slow for a worker.
+"""The setters that are patched only in workers. The process that runs the script instead compares
+these settings at each call to the `grid` API, which would be too slow for a worker.
 """
 STARTERS = ("threading.Thread.start", "subprocess.Popen._execute_child")
 """The functions that start threads or programs. `finish` runs after a task that calls one."""
 
 
 class Tidy:
-    """Restores the settings in `grid.api.settings.process`, timers, tracing and standard
-    streams.
+    """Restores timers, tracing, standard streams and the settings in
+    `grid.api.settings.process`.
     """
 
     def __init__(self, prints: Prints, touched: Callable[[], None]) -> None:
@@ -87,8 +87,8 @@ def finish(alone: bool) -> None:
     """Wait for the threads that a task has left running, because they may still write or print.
 
     Python does the same when a program ends. Subprocesses are not waited for, because they may
-    never exit. `alone` means that the worker has a private copy of the job's files. A running
-    subprocess's later files are then lost, so a warning is printed.
+    never exit. `alone` means that the worker has a private copy of the job's files. In that case,
+    files that a subprocess writes after its task has ended are lost, so a warning is printed.
     """
     for thread in threading.enumerate():
         if (
@@ -105,8 +105,8 @@ def finish(alone: bool) -> None:
                 else program.args
             )
             print(
-                "grid: a task ended before what it started, "
-                f"whose files are lost from now on: {text}",
+                "grid: a task ended while its subprocess was still running. "
+                f"Files that this subprocess writes from now on are lost: {text}",
                 file=sys.stderr,
             )
 

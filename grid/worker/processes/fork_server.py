@@ -1,7 +1,8 @@
-"""Starts and controls a job's zygote, the process that forks the job's workers and its driver.
+"""Starts and controls a job's zygote, the process that forks the job's other processes.
 
-The zygote, or fork server, imports the common modules once, so that each new process starts
-quickly. Its own code is in `child/zygote.py`. This module is the daemon's side. It sends orders to
+Those processes are the workers, which run tasks, and the driver, which runs the job's script. The
+zygote, or fork server, imports the common modules once, so that each new process starts quickly.
+The zygote's own code is in `child/zygote.py`. This module is the daemon's side. It sends orders to
 fork and to kill over a control socket, and receives reports of exits.
 
 When the control socket closes, the zygote and all its children are killed. A sandbox dies with the
@@ -45,7 +46,9 @@ The limit is long because the kernel takes seconds to free a large process.
 STDERR_BYTES_MAX = 1 << 20
 """The most bytes that are read from a zygote's stderr to find out why it failed."""
 CHANNEL_BUFFER_BYTES = 1 << 20
-"""The buffer size of a child's socket. A batch of arguments then takes only a few system calls."""
+"""The buffer size of a child's socket. It is large so that sending a batch of arguments takes only
+a few system calls.
+"""
 BOOTSTRAP = Path(__file__).parents[1] / "child" / "bootstrap.py"
 
 
@@ -120,8 +123,8 @@ class ForkServer:
             process = subprocess.Popen(
                 argv,
                 env=environment.start_variables(),
-                # Under `python job.py`, keep the directory, since LD_PRELOAD may be a relative
-                # path.
+                # If the user ran `python job.py` directly, the working directory is kept, because
+                # LD_PRELOAD may contain a relative path.
                 cwd="/" if environment.script_variables is None else None,
                 pass_fds=[theirs.fileno(), *fds],
                 stdin=subprocess.DEVNULL,
@@ -151,7 +154,7 @@ class ForkServer:
             with trio.CancelScope(shield=True):
                 await self._end()
             self._forget_children()
-            # Save the zygote's output before its file is closed.
+            # This call caches the zygote's output, which must happen before its file is closed.
             self.last_error_line()
             os.close(self._stderr)
             self.gone.set()
@@ -175,7 +178,7 @@ class ForkServer:
         if not self.gone.is_set():
             self._stderr_output = os.pread(self._stderr, STDERR_BYTES_MAX, 0)
         lines = self._stderr_output.decode(errors="replace").strip().splitlines()
-        return lines[-1] if lines else f"it ended with status {self._process.poll()}"
+        return lines[-1] if lines else f"the process ended with status {self._process.poll()}"
 
     async def fork(
         self,
@@ -225,8 +228,9 @@ class ForkServer:
         )
 
     def _outer_pid(self, inner: int) -> int:
-        """Translate a child's process id inside the sandbox to its id outside, or 0 if not
-        found.
+        """Translate a child's process id inside the sandbox to its id outside.
+
+        Return 0 if the child is not found.
         """
         for init in processes.children(self.pid):
             for zygote in processes.children(init)[:1]:
@@ -311,7 +315,8 @@ class ForkServer:
 
     def _forget_children(self) -> None:
         # A zygote that exits normally kills its children first, but a killed zygote can't. Linux
-        # kills those children but not their subprocesses, and other systems kill neither.
+        # then kills those children but not their subprocesses, and other systems kill neither. Each
+        # child's process group is therefore killed here.
         for group in self._groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)

@@ -32,6 +32,6 @@ def replaced_note() -> str:
     if _stamp() == _AT_START:
         return ""
     return (
-        ". peergrid was installed again while that machine's peer was running. "
-        f"There, {RESTART_HINT}"
+        ". peergrid was reinstalled while the peer was running. "
+        f"On the machine where this error occurred, {RESTART_HINT}"
     )

@@ -41,7 +41,7 @@ def uv_program() -> str:
         return uv.find_uv_bin()
     except FileNotFoundError as error:
         raise EnvironmentFailed(
-            "this peer's uv is not installed properly: its program is missing"
+            "uv is not installed properly on this peer: the uv executable is missing"
         ) from error
 
 
@@ -52,7 +52,8 @@ def uv_variables(downloads: bool = False) -> dict[str, str]:
         for name, value in os.environ.items()
         if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")
     }
-    # Without this, uv would obey a uv.toml in any parent folder, such as another user's in /tmp.
+    # Without this setting, uv would obey a uv.toml in any parent folder, even one that another user
+    # has placed in /tmp.
     env["UV_PROJECT"] = "/"
     return env | {
         "UV_PYTHON_DOWNLOADS": "manual" if downloads else "never",
@@ -81,8 +82,8 @@ async def run(
     """
     exceeded: list[LimitError] = []
     with FileIO(anonymous_file("stdout")) as out, FileIO(anonymous_file("stderr")) as err:
-        # trio would start the process from a temporary thread, and a sandbox dies with the thread
-        # that started it.
+        # `subprocess` is used directly because trio would start the process from a temporary
+        # thread, and a sandbox dies with the thread that started it.
         start = partial(subprocess.Popen, cwd=folder, env=env, pass_fds=fds, start_new_session=True)
         process = start(argv, stdin=subprocess.DEVNULL, stdout=out, stderr=err)
         try:

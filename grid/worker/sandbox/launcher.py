@@ -15,8 +15,8 @@ The daemon starts it for every sandbox, with the command line that `sandbox.py` 
 - It limits the sandbox to PID_MAX process ids, unless that is 0. Without a cgroup, nothing else
   limits the number of processes that root can create.
 - It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
-  `--die-with-parent` takes effect late, and until then its child would wait forever for a dead
-  parent.
+  `--die-with-parent` takes effect only late in the setup. If the parent died before that point,
+  bubblewrap's child would wait for it forever.
 """
 
 import ctypes
@@ -52,7 +52,8 @@ def check(result: int, what: str) -> None:
 
 def protect(devices: list[str]) -> None:
     """Enter a mount namespace in which the devices can be used but not modified. Needs root."""
-    # Root in a container may lack the capability for this, and needs a user namespace first.
+    # Root in a container may lack the capability to create a mount namespace. It then has to create
+    # a user namespace first.
     if libc.unshare(CLONE_NEWNS) < 0:
         group = os.getegid()
         check(libc.unshare(CLONE_NEWUSER | CLONE_NEWNS), "create a user namespace")
@@ -75,7 +76,8 @@ def protect(devices: list[str]) -> None:
         )
         check(libc.mount(None, path, None, read_only, None), f"mount {device} read-only")
     null = os.open(os.devnull, os.O_RDWR)
-    # Standard streams that are already open on /dev/null still refer to the writable mount.
+    # Standard streams that are already open on /dev/null still refer to the writable mount, so they
+    # are reopened on the read-only one.
     for fd in range(3):
         if os.path.sameopenfile(fd, null):
             os.dup2(null, fd)
@@ -114,8 +116,8 @@ def start_helper(parent: int, pid_max: int) -> list[str]:
             os._exit(0)
     os.wait()
     os.close(hold)
-    # Reopen the pipe for reading too. If the helper died, a broken pipe would otherwise kill
-    # bubblewrap halfway through its setup.
+    # The write end is reopened for both reading and writing, so that the pipe always has a reader.
+    # Otherwise, if the helper died, a broken pipe would kill bubblewrap halfway through its setup.
     info_writer = os.open(f"/proc/self/fd/{info_writer}", os.O_RDWR)
     os.set_inheritable(info_writer, True)
     os.set_inheritable(wait, True)
@@ -160,16 +162,16 @@ def is_alive(pid: int) -> bool:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return file.read().rpartition(b") ")[2][:1] not in b"ZX"
     except OSError:
-        # /proc may be mounted so that it hides the process.
+        # /proc may be mounted so that it hides the process, so test for it with signal 0.
         return not libc.kill(pid, 0)
 
 
 def set_last_pid(init: int, pid_max: int) -> None:
-    """Randomize the next process id in the sandbox whose first process is `init`, and set the
-    limit.
+    """Randomize the next process id in a sandbox, and limit its process ids to `pid_max`.
 
-    Only a process inside the PID namespace, with the capabilities of the namespace's owner, can do
-    that. This function forks such a process and waits for it to exit.
+    `init` is the sandbox's first process. Only a process inside the PID namespace, with the
+    capabilities of the namespace's owner, can change these settings. This function forks such a
+    process and waits for it to exit.
     """
     machines = os.open(PID_MAX, os.O_RDONLY)
     pids = os.open(f"/proc/{init}/ns/pid", os.O_RDONLY)
@@ -179,9 +181,11 @@ def set_last_pid(init: int, pid_max: int) -> None:
         os.wait()
         return
     try:
-        # A parent id of 0 proves that we are inside the namespace, and won't affect the machine.
+        # A parent id of 0 proves that this process is inside the namespace, so the writes below
+        # won't affect the whole machine.
         if os.getppid() == 0:
-            # A PID namespace has its own pid_max only from Linux 6.14 on.
+            # A PID namespace has its own pid_max only from Linux 6.14 on. On older kernels, writing
+            # the file would change the limit for the whole machine.
             is_own = not os.path.samestat(os.fstat(machines), os.stat(PID_MAX))
             if pid_max and is_own:
                 with open(PID_MAX, "wb") as limit:

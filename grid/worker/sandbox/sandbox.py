@@ -97,8 +97,9 @@ class Sandbox:
     def inodes(self) -> tuple[tuple[int, int], ...]:
         """Return the (device, inode) to which each mounted path currently leads on the machine.
 
-        A running sandbox keeps showing a file or folder that has been replaced outside. Comparing
-        these numbers reveals whether a sandbox that was started in advance is out of date.
+        If a mounted file or folder is replaced outside, a running sandbox keeps showing the old
+        one. Comparing these numbers reveals whether a sandbox that was started in advance is out of
+        date.
         """
         found = []
         for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
@@ -120,7 +121,8 @@ class Sandbox:
         ):
             # The home folder is read-only in this case, so caches need another place.
             found |= {"XDG_CACHE_HOME": f"{TMPDIR}/cache", "MPLCONFIGDIR": f"{TMPDIR}/matplotlib"}
-        # As root, tar restores the owners of files, but other users don't exist in the sandbox.
+        # When it runs as root, tar tries to restore the owners of files. That would fail, because
+        # other users don't exist in the sandbox.
         if os.geteuid() == 0:
             found["TAR_OPTIONS"] = "--no-same-owner"
         return found
@@ -248,7 +250,9 @@ def _proc(gpus: bool) -> Iterator[str]:
 
     It must be read-only because root can change kernel settings there without any capability.
     """
-    # Hide process 1, which is bubblewrap. Its `exe` link leads to its file on a writable mount.
+    # Hide process 1, which is bubblewrap. Its link /proc/1/exe leads to the bubblewrap executable
+    # on the machine's own writable mount, so a job could otherwise use the link to change that
+    # file.
     yield from ("--proc", "/proc", "--tmpfs", "/proc/1", "--remount-ro", "/proc/1")
     for path in (f"/proc/{name}" for name in os.listdir("/proc") if not name.isdigit()):
         mode = os.lstat(path).st_mode
@@ -258,7 +262,8 @@ def _proc(gpus: bool) -> Iterator[str]:
             yield from ("--ro-bind", os.devnull, path)
         elif gpus and not stat.S_ISLNK(mode):
             yield from ("--ro-bind", path, path)
-    # CUDA must write its threads' names to /proc. With GPUs, the loop above has therefore protected
-    # the entries one by one, and left the processes' own folders writable.
+    # CUDA must write its threads' names to /proc, so with GPUs /proc can't be read-only as a whole.
+    # In that case, the loop above has protected the entries one by one, and has left the processes'
+    # own folders writable.
     if not gpus:
         yield from ("--remount-ro", "/proc")

@@ -1,8 +1,8 @@
 """Lists the files of this machine that a sandboxed job may see.
 
 A job needs the installed software and a few system settings. It runs under the daemon's user id,
-which may be root, so file permissions can't keep it from anything else. This module is therefore an
-allowlist: `sandbox.py` mounts the paths that it names, and leaves out the rest of the machine.
+which may be root, so file permissions can't keep it out of other files. This module is therefore an
+allowlist: `sandbox.py` mounts the paths that are listed here, and no other part of the machine.
 """
 
 from __future__ import annotations
@@ -69,12 +69,13 @@ INSTALLED: Final = (
     "ssl/cert.pem",
     "pyvenv.cfg",
 )
-"""The paths that are shown next to a `bin` folder. Its parent is not shown as a whole, because it
-may also hold credentials, as ~/.cargo does.
+"""The paths next to a `bin` folder that a job may see. The parent of `bin` is not shown as a whole,
+because it may also hold credentials, as ~/.cargo does.
 """
 PREFIXES_MAX: Final = 32
-"""The most installations that are shown because a symbolic link on PATH points into them. Each adds
-a few milliseconds to the start of a sandbox.
+"""A symbolic link in a folder on PATH may point into a software installation elsewhere, which is
+then shown too. This is the limit on such installations, because each adds a few milliseconds to the
+start of a sandbox.
 """
 
 
@@ -101,7 +102,8 @@ def matching(patterns: Iterable[str]) -> list[str]:
 def is_personal(folder: str) -> bool:
     """Return True if a folder is or contains a place for private data, such as the home folder.
 
-    Such a folder is never shown automatically. Only the owner's `--share` option can show it.
+    Such a folder is never shown automatically. Only the machine's owner can show it, with
+    `--share`.
     """
     real = os.path.realpath(folder)
     kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
@@ -194,8 +196,8 @@ def editable(sites: Iterable[str]) -> Iterator[str]:
 def hosts() -> dict[str, str]:
     """Return {"hosts": text} for an /etc/hosts that includes this machine's name.
 
-    A job without network access can't ask a name server for that name. Return {} if the real file
-    already lists it.
+    A job without network access needs this entry, because it can't ask a name server. Return {} if
+    the machine's real /etc/hosts already lists the name.
     """
     name, text = os.uname().nodename, ""
     with contextlib.suppress(OSError), open("/etc/hosts", "rb") as file:

@@ -3,14 +3,16 @@
 A helper is a peer that runs tasks for a job that another peer leads. Its `RemoteScheduler` adds
 results and failures to a `CompletionQueue`, and sends the batches that the queue produces.
 
-- A batch is kept until the leader acknowledges it. Until then, the helper's heartbeats still claim
-  its tasks (see `ranges`), so that the leader does not run them again.
-- Batches are numbered from 1 within a session. When the leader changes, a new session begins, and
-  all unacknowledged results are signed again for the new leader's term (its epoch).
+- A batch is kept until the leader acknowledges it. Until then, the helper's heartbeats still list
+  the batch's tasks as its own (see `ranges`), so that the leader does not run them again.
+- Batches are numbered from 1 within a session, which is the helper's exchange with one leader. When
+  the leader changes, a new session begins, and all unacknowledged results are signed again for the
+  new leader's term (its epoch).
 - A new leader runs the script again and may give a task different inputs. Each result therefore
   identifies the function and the arguments from which it was computed.
-- Large results are sent by hash, and stored as blobs (content-addressed files) on this peer. After
-  the acknowledgement they stay until the space is needed, in case a later leader wants them.
+- Large results are stored as blobs (content-addressed files) on this peer, and only their hashes
+  are sent. After the acknowledgement, the blobs stay until the space is needed, in case a later
+  leader wants them.
 """
 
 from __future__ import annotations
@@ -73,12 +75,12 @@ class CompletionQueue:
         self.job = job
         self.epoch = epoch
         self.filled = trio.lowlevel.ParkingLot()
-        """The place where the sender waits. It is woken when there may be something to send."""
+        """The task that sends batches waits here. It is woken when there may be a batch to send."""
         self.taken = trio.lowlevel.ParkingLot()
         """The place to wait for the leader's next acknowledgement."""
         self.last_exchange_s = trio.current_time()
-        """The start of the resend timeout: the time of the last acknowledgement or resend, or of
-        the first batch sent since everything was acknowledged.
+        """The time from which the resend timeout is measured. It is reset by an acknowledgement, by
+        a resend, and by sending a batch when no other batch is unacknowledged.
         """
         self._data = data
         self._identity = identity
@@ -199,7 +201,7 @@ class CompletionQueue:
         return batch.message, batch.ranges
 
     async def collect(self) -> list[Completed]:
-        """Return all unacknowledged results as batches, because this peer is becoming the
+        """Return all unacknowledged results as batches. Call this when this peer becomes the
         leader.
         """
         self.renew(self.epoch)
@@ -270,8 +272,8 @@ class CompletionQueue:
             )
             ranges.append(TaskRange(stage, lo, hi))
             if receipt and sum(work.size for work in ranges) >= BATCH_TASKS_MAX:
-                # Both this peer and the leader hash every result, which delays their heartbeats.
-                # Keep such batches small.
+                # With receipts, both this peer and the leader hash every result. The batch is kept
+                # small so that the hashing doesn't delay their heartbeats.
                 break
         while (
             self._failures

@@ -82,11 +82,12 @@ GRANT_AGE_S_MAX = 1.0
 run its tasks while this peer is still downloading files or packages.
 """
 RETRY_LIMIT_S = 4.0
-"""The first pause after a job has exceeded a resource limit here. It is short because a task that
-no other machine takes must be tried four times before it fails for good.
+"""The first pause after a job has exceeded a resource limit on this machine. If no other machine
+takes the task that caused this, the task must be tried four times here before it fails for good.
+The pause is short so that the user does not wait long for that failure.
 """
 RETRY_S_MIN = 30.0
-"""The first pause after a job has proved unable to run here for any other reason."""
+"""The first pause after a job has failed to run on this machine for any other reason."""
 RETRY_S_MAX = 3600.0
 """The longest pause before a job is tried again. The pause doubles with each failure."""
 INSTALLING_REPORT_S = limits.LEASE_S - GRANT_AGE_S_MAX
@@ -166,7 +167,9 @@ class Helper:
         self._retired: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._unfit_reported_to: dict[JobId, tuple[PeerId, bytes, int]] = {}
-        """The (leader, branch, epoch) that was last notified that a job can't run here, by job."""
+        """For each job that can't run here, the leader that was last notified of that. A leader is
+        identified by its peer, its branch (its history of the job) and its epoch (its term).
+        """
         self._rng = rng
         self._policy = StealPolicy(rng)
         self._wake = trio.lowlevel.ParkingLot()
@@ -194,13 +197,14 @@ class Helper:
         self._wake.unpark_all()
 
     def needed(self, peer: PeerId, message: Needs) -> None:
-        """Record the features that a job needs, and stop helping if this peer lacks any of them.
+        """Record the features that a job requires, and stop helping if this release lacks any of
+        them.
 
         Raises RefusedError if `peer` is not the job's leader.
         """
         entry = self._board.get(JobId(message.job))
         if entry is None or entry.leader != peer:
-            raise RefusedError("only a job's leader may say what it needs")
+            raise RefusedError("only a job's leader may declare the features that the job needs")
         self._board.needs.add(entry.spec, message.needs)
         if self._services.refusal(entry.spec):
             self.over(JobId(message.job))
@@ -242,7 +246,8 @@ class Helper:
     def down(self, peer: PeerId) -> None:
         """Handle a lost connection: take back the grants that `peer` has not acknowledged.
 
-        If `peer` leads a job, also stop the workers whose nested calls depended on the connection.
+        If `peer` leads a job, also stop the workers whose tasks have submitted further tasks
+        (nested calls), because those calls went through the lost connection.
         """
         for helped in self.jobs.values():
             if helped.remote is not None:
@@ -276,7 +281,9 @@ class Helper:
         return helped.collected
 
     def resume(self, job: JobId) -> None:
-        """Help with a job again, after this peer has lost its leadership before the job ended."""
+        """Help with a job again, because this peer has stopped leading it and it is still
+        running.
+        """
         self._retired.discard(job)
         entry = self._board.get(job)
         if entry is not None:
@@ -326,7 +333,10 @@ class Helper:
             trio.TooSlowError,
         ) as error:
             log.debug(
-                "no work of job %s from %s: %s", ask.job.hex()[:8], ask.victim.hex()[:8], error
+                "job %s: the request for work from peer %s failed: %s",
+                ask.job.hex()[:8],
+                ask.victim.hex()[:8],
+                error,
             )
         finally:
             now_s = trio.current_time()
@@ -348,7 +358,8 @@ class Helper:
             self.over(ask.job)
             return _Answer()
         if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S:
-            # The leader has been silent for too long. Its next announcement restores the job.
+            # The leader has been silent for too long, so stop asking for the job's tasks. The
+            # requests resume when the leader announces the job again.
             self._policy.job_gone(ask.job)
             return _Answer()
         helped = self.jobs.get(ask.job)
@@ -363,8 +374,8 @@ class Helper:
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks that need features which this peer lacks. Such a
-            # list of needs is not recorded, because any helper could otherwise exclude this peer
-            # from the job permanently.
+            # grant is declined, and its list of features is not recorded. Otherwise any helper
+            # could exclude this peer from the job permanently, by naming an unknown feature.
             if any(name not in self._board.needs.own for name in answer.needs):
                 self._decline(ask, answer.give, steal.epoch)
                 return _Answer()
@@ -404,8 +415,8 @@ class Helper:
             return _Answer()
         try:
             await helped.remote.take(ask.victim, answer)
-        # The grant may be honest but go back to a leader that this peer has never heard of.
-        # Declining it lets the other peer queue the tasks again at once.
+        # The grant may be honest, but derive from a grant by a leader that this peer has never
+        # heard of. Declining the grant lets its sender queue the tasks again at once.
         except RefusedError:
             self._decline(ask, answer, steal.epoch)
             raise
@@ -422,8 +433,8 @@ class Helper:
         """Return the job's state, and start to open its workspace if the job is new here."""
         helped = self.jobs.get(job)
         if helped is None:
-            # Check the key now. A wrong key is the sender's fault, and must not mark the job as
-            # unfit.
+            # Check the job's encryption key before the workspace is opened. A wrong key is the
+            # sender's fault, and must not mark the job as unable to run here.
             unseal(entry.spec, key)
             helped = self.jobs[job] = HelpedJob(entry, key)
             self._nursery.start_soon(self._help, job, entry, helped)
@@ -474,8 +485,8 @@ class Helper:
             self._services.slots.fill()
 
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
-        """Send the leader the reason why the job can't run here, unless it has that reason
-        already.
+        """Tell the job's leader why the job can't run here, unless this leader was already
+        notified.
         """
         leadership = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
         if self._unfit_reported_to.get(job) != leadership:
@@ -551,7 +562,7 @@ class Helper:
             nursery.cancel_scope.cancel()
 
     def _predates_needs(self, peer: PeerId) -> bool:
-        """Return True if the peer runs a release that does not understand a job's needs."""
+        """Return True if the peer's release is too old to understand a job's required features."""
         hello = self._mesh.hello(peer)
         return hello is not None and features.NEEDS not in hello.features
 

@@ -100,10 +100,11 @@ class GrantIntake:
         }
 
     def proofs(self, latest: bool = False) -> list[GrantChain]:
-        """Return messages that show the leader the grants that it did not sign in this epoch.
+        """Return messages that prove to the leader which tasks this peer was granted.
 
-        The leader accepts results only for tasks that it knows were granted to this peer. With
-        `latest`, only the most recent chain of grants is included.
+        The leader accepts results only for tasks that it knows were granted to this peer. The
+        messages therefore contain the grants that the leader did not itself sign in this epoch.
+        With `latest`, only the most recent chain of grants is included.
         """
         present = self._leader, self._epoch
         chains = list(self.chains)[-1 if latest else 0 :]
@@ -138,16 +139,21 @@ class GrantIntake:
             declaration = check_declaration(signed, self._job, self._epoch, self._leader)
             code = functions.get(declaration.function)
             if code is not None and payloads.hash_of(code) != declaration.function:
-                raise RefusedError("a function that is not what was signed")
+                raise RefusedError(
+                    f"the function of stage {declaration.stage} does not match its signed hash"
+                )
             await self._declare(granter, signed, declaration, code)
         grant, works = check_grant(give.grant, granter, self._me, self._job, self._epoch)
         if len(give.inline) != len(grant.segments):
-            raise RefusedError("the grant's table doesn't match its bytes")
+            raise RefusedError(
+                f"the grant lists {len(grant.segments)} segments, "
+                f"but came with data for {len(give.inline)}"
+            )
         for ref, inline in zip(grant.segments, give.inline, strict=True):
             if ref.stage not in self.declarations:
                 raise RefusedError(f"stage {ref.stage} was never declared")
             if inline and payloads.hash_of(inline) != ref.blob:
-                raise RefusedError("a segment that is not what was signed")
+                raise RefusedError(f"a segment of stage {ref.stage} does not match its signed hash")
         links = [*open_chain(give.chain, self._job), Link(granter, grant, give.grant)]
         if granter != self._leader:
             check_chain(links, self.leaders)
@@ -197,8 +203,8 @@ class GrantIntake:
             held = self._held()
             for index in [index for index in self.declarations if index not in held]:
                 del self.declarations[index]
-        # Record the declaration last. Other peers stop sending the function once this peer lists
-        # the stage as known, so a failed download must leave the stage unknown.
+        # The declaration is recorded last, so that a failed download leaves the stage unknown.
+        # Other peers stop sending a stage's function once this peer lists the stage as known.
         self.declarations[stage] = signed
         self.functions[stage] = same
 
@@ -216,7 +222,7 @@ class GrantIntake:
                 if same_cut and stage.held[known.first].blob == ref.blob:
                     continue
                 if (ref.stage, known.first) not in self._inherited:
-                    raise RefusedError("a segment that overlaps another one")
+                    raise RefusedError(f"a segment of stage {ref.stage} overlaps another segment")
                 others.append((ref.stage, known))
         for index, segment in others:
             await self._replace(index, segment.first, segment.end)
@@ -245,11 +251,15 @@ class GrantIntake:
                 await trio.lowlevel.checkpoint()
             self._runner.store.forget(stage, lo, hi)
             return
-        raise RefusedError("tasks run here that were declared in another way")
+        raise RefusedError(
+            f"workers are still running tasks of stage {stage} from a conflicting declaration"
+        )
 
 
 def _runs(worker: WorkerHandle, stage: int, lo: int, hi: int) -> bool:
-    """Return True if the worker has received any of the tasks [lo, hi) in an open bundle."""
+    """Return True if one of the worker's unfinished bundles (batches of tasks) overlaps [lo,
+    hi).
+    """
     return any(
         bundle.stage == stage and bundle.lo < hi and lo < bundle.hi
         for bundle in worker.bundles.values()

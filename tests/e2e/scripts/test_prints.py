@@ -136,5 +136,5 @@ def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> Non
     assert second("logs", job, "--task", "0:1").err == "task 0:1 has printed nothing\n"
     first.kill()
     gone = second("logs", job, "--task", "0:3")
-    assert "kept only by the machine that ran the script" in gone.error
+    assert "stored only on the machine that ran the script" in gone.error
     assert "Task 0:3 failed: ValueError: 3" in gone.error

@@ -240,7 +240,7 @@ async def test_a_replica_stands_still_until_its_disk_takes_what_it_writes(
         assert journal.stuck
         world.heal()
         world.disk.calls.clear()
-    assert "can't write its log" in caplog.text
+    assert "can't write the job's log" in caplog.text
     # a file whose write or fsync failed is never appended to again
     assert "replace" in world.disk.calls
     assert not journal.stuck

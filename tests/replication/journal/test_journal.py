@@ -134,7 +134,7 @@ async def test_an_older_copy_of_a_file_is_damage(folder: Path, disk: MemoryDisk)
     await journal.write(persist(Snapshot(1, 1, CONFIG)))
     await journal.close()
     disk.put(folder / "log", old)
-    with pytest.raises(JournalDamaged, match="older file"):
+    with pytest.raises(JournalDamaged, match="older copy"):
         await Journal.open(folder, disk)
 
 

@@ -184,7 +184,7 @@ async def test_a_journal_in_another_replicas_folder_is_none(tmp_path: Path) -> N
     other = await store.create(ReplicaInfo(b"k" * 32, Branch(), ME, signed_spec()))
     await other.close()
     disk.put(other.place / "log", disk.content(journal.place / "log"))
-    with pytest.raises(JournalDamaged, match="another replica"):
+    with pytest.raises(JournalDamaged, match="different job or branch"):
         await store.open(other.place)
     assert not disk.fds
 

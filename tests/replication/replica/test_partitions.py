@@ -73,7 +73,7 @@ async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(
         host.disk.gate = trio.Event()
         replica.propose([output(0, b"a")])
         after, new = await world.led(job, but=host)
-        assert host.said[-1] == ("stepped down", "a majority was not heard in time")
+        assert host.said[-1] == ("stepped down", "a majority of the voters did not answer in time")
         await trio.sleep(60)
         assert not replica.leads()
         await world.say(new, new.job_state.output_length[1], b"b")

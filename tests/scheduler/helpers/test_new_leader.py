@@ -461,7 +461,7 @@ async def test_worker_that_does_not_end_refuses_the_grant_for_now(
     job.second.page(10)
     answer = await job.second.helpers.steal(job.thief.id, job.thief.remote.ask(1))
     assert isinstance(answer, Give)
-    with pytest.raises(RefusedError, match="declared in another way"):
+    with pytest.raises(RefusedError, match="conflicting declaration"):
         await job.thief.remote.take(OTHER.id, answer)
 
 
