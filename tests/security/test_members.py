@@ -280,5 +280,5 @@ async def test_no_invite_is_made_that_nobody_sees_or_that_gives_too_much(lab: La
     before = await founder.ask("invites", {})
     member = await lab.join(await founder.invite())
     assert await founder.ask("invites", {}) == before
-    with pytest.raises(ControlError, match="is no admin"):
+    with pytest.raises(ControlError, match="lacks the role admin"):
         await member.invite(role="admin")

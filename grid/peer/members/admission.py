@@ -113,7 +113,7 @@ class Admission:
         if ROLES[role] & ~member.roles:
             raise ControlError(
                 "refused",
-                f"this machine is no {role}, so it can't grant that role in an invite",
+                f"this machine lacks the role {role}, so it can't grant that role in an invite",
                 "run this command on an admin's machine",
             )
         if len(still_open := self._open()) >= INVITES_MAX:
