@@ -28,7 +28,9 @@ Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 Bytes64 = Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
 """An ed25519 signature."""
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
-"""A Unix time in whole seconds. The upper bound keeps even a hostile value exact as a float."""
+"""A Unix time in whole seconds. The upper bound ensures that any value that a peer sends can be
+converted to a float exactly.
+"""
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")
 

@@ -35,11 +35,13 @@ Certificates = Annotated[tuple[Certificate, ...], msgspec.Meta(max_length=CERTIF
 # These are the values of `Stored.status`.
 STORED = 0
 NEED_CHAIN = 1
-"""The receiver lacks the issuer's certificates. Send them in a `Hello`, then store again."""
+"""The receiver lacks the certificates of the member that signed the record. The sender should send
+those certificates in a `Hello`, and then repeat the `Store`.
+"""
 REFUSED = 2
 """The record is invalid or exceeds a quota, or the receiver's storage is full."""
 STALE = 3
-"""The receiver already has a newer record of this issuer and kind."""
+"""The receiver already has a newer record with the same key, signer and kind."""
 
 
 class Ping(Struct, frozen=True):
@@ -65,7 +67,8 @@ class Found(Struct, frozen=True):
 
 
 class Value(Struct, frozen=True):
-    """A request for one page of the records under `key`.
+    """A request for the records under `key`. They may not fit into one datagram, so they are
+    requested in parts, called pages.
 
     Page 0 contains the peers nearest to the key and as many records as fit. Any other page n starts
     with the record at index n - 1. An empty `kind` asks for records of all kinds.
@@ -97,9 +100,10 @@ class Stored(Struct, frozen=True):
 
 
 class Hello(Struct, frozen=True):
-    """A request that sends `certificates`, root first, and asks for the chain of the key `want`.
+    """A request that sends the sender's `certificates`, and asks for the chain of the key `want`.
 
-    A chain may need several datagrams, so `offset` is the index of the first certificate to return.
+    A chain is the list of certificates that leads from the grid's root key to a member's key. It
+    may need several datagrams, so `offset` is the index of the first certificate to return.
     """
 
     certificates: Certificates

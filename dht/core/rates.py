@@ -10,8 +10,8 @@ from functools import lru_cache
 BUCKETS_MAX = 4_096
 """The most buckets in one `Buckets` object. Each takes about 200 bytes.
 
-An evicted bucket is full when it is next used, so callers also need an overall limit that covers
-all senders together.
+Beyond this number, the least recently used bucket is forgotten, and its sender starts again with a
+full bucket. Callers therefore also need an overall limit that covers all senders together.
 """
 
 

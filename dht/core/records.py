@@ -47,9 +47,7 @@ class Record(Struct, frozen=True):
 
     @property
     def slot(self) -> tuple[bytes, str]:
-        """The issuer and the kind. Under one key, a newer record replaces the one with the same
-        slot.
-        """
+        """The issuer and the kind. A key holds only the newest record for each such pair."""
         return self.issuer, self.kind
 
 
@@ -76,12 +74,14 @@ def make_record(
 ) -> Record:
     """Sign a record. Raises `RecordError` if the key, the kind or the value is out of bounds."""
     if len(key) != 20:
-        raise RecordError(f"a key has 20 bytes, not {len(key)}")
+        raise RecordError(f"a record's key must have 20 bytes, not {len(key)}")
     if not 1 <= len(kind) <= KIND_CHARS_MAX or not kind.isascii():
-        raise RecordError(f"a kind has 1 to {KIND_CHARS_MAX} ASCII characters")
+        raise RecordError(
+            f"a record's kind must have 1 to {KIND_CHARS_MAX} ASCII characters, not {kind!r}"
+        )
     if len(value) > VALUE_BYTES_MAX:
         raise RecordError(
-            f"a record's value is limited to {VALUE_BYTES_MAX} bytes, this one has {len(value)}"
+            f"a record's value is limited to {VALUE_BYTES_MAX} bytes, but has {len(value)}"
         )
     signature = issuer.sign(RECORD_DOMAIN, _signed(grid, key, kind, seq, expires_s, value))
     return Record(key, kind, seq, expires_s, value, issuer.public, signature)
@@ -93,16 +93,16 @@ def verify_record(grid: bytes, record: Record, now_s: float) -> None:
     The caller must check separately that the issuer is a member.
     """
     if record.expires_s <= now_s:
-        raise RecordError("expired")
+        raise RecordError("the record has expired")
     if record.expires_s > now_s + LIFETIME_S_MAX:
-        raise RecordError("lives too long")
+        raise RecordError(f"the record lives too long: the limit is {LIFETIME_S_MAX} seconds")
     if not record.kind.isascii():
-        raise RecordError("not a kind")
+        raise RecordError(f"the record's kind {record.kind!r} is not ASCII")
     payload = _signed(grid, record.key, record.kind, record.seq, record.expires_s, record.value)
     try:
         verify(record.issuer, RECORD_DOMAIN, payload, record.signature)
     except BadSignature:
-        raise RecordError("forged or damaged") from None
+        raise RecordError("the record is forged or damaged") from None
 
 
 def supersedes(new: Record, old: Record) -> bool:

@@ -1,11 +1,13 @@
 """The signed statements that record changes of membership, and the checks of their signatures.
 
-There are four kinds: `Admitted`, `Revocation`, `Withdrawal` and `Extension`. This module checks
-only signatures and roles. `dht.core.roster` collects the statements and decides whether a signer is
-still a member, which depends on the time and on other statements.
+There are four kinds: `Admitted`, `Revocation`, `Withdrawal` and `Extension`. Each contains a chain,
+which is the list of certificates that leads from the grid's root key to a member's key. This module
+checks only signatures and roles. `dht.core.roster` collects the statements and decides whether a
+signer is still a member, which depends on the time and on other statements.
 
-An admission by invite contains a signature of the new machine and a signature of the invite's key.
-A member that does not have the secret invite therefore cannot use it up with false admissions.
+An invite is a secret that lets a limited number of machines join, and it contains a key of its own.
+An admission by invite must be signed both by the new machine and with the invite's key. A member
+that does not know the secret therefore cannot use up the invite by forging admissions.
 """
 
 from __future__ import annotations
@@ -44,11 +46,12 @@ class Claim(Struct, frozen=True):
 
 
 class Admitted(Struct, frozen=True, tag=1):
-    """A statement in which the issuer of the last certificate of `chain` justifies issuing it.
+    """A statement that shows why the last certificate of `chain` was issued. The certificate's
+    issuer signs it.
 
-    For a machine that joined, `grant` is the inviter's permission (with its `chain` left empty) and
-    `sponsor` is the inviter's chain. For a renewal, `grant` is None and `sponsor` is the member's
-    previous chain.
+    For a machine that joined, `grant` holds the invite's terms as the inviter signed them, and
+    `sponsor` is the inviter's chain. `grant.chain` would repeat `sponsor`, so it is left empty. For
+    a renewal, `grant` is None and `sponsor` is the member's previous chain.
     """
 
     chain: Chain
@@ -62,7 +65,8 @@ class Admitted(Struct, frozen=True, tag=1):
 class Revocation(Struct, frozen=True, tag=2):
     """A statement by which an admin removes `keys` from the grid.
 
-    The members that joined through those keys are removed too, except for those in `kept`.
+    The members that those keys invited, directly or indirectly, are removed too, except for the
+    members in `kept`.
     """
 
     chain: Chain
@@ -103,7 +107,10 @@ def _payload(value: Statement | Claim) -> bytes:
 
 
 def signed(statement: S, identity: Identity) -> S:
-    """Return the statement with its signature. Its chain ties it to one grid."""
+    """Return the statement with `identity`'s signature.
+
+    The grid's id need not be signed, because the statement's chain is valid in only one grid.
+    """
     return replace(statement, signature=identity.sign(STATEMENT_DOMAIN, _payload(statement)))
 
 
@@ -132,8 +139,10 @@ def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
 def self_admitted(
     chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float
 ) -> Admitted:
-    """Return an admission that records the name of an uninvited member: a founder or a recovery
-    key.
+    """Return an admission that records the name of a member that had no invite.
+
+    Such a member is the machine that started the grid, or a recovery key (an admin's key that is
+    kept in a file for emergencies).
     """
     return signed(Admitted(chain, make_claim(member, name, chain), chain, None, int(now_s)), issuer)
 
@@ -147,7 +156,7 @@ def verify_statement(grid: bytes, statement: Statement) -> None:
     if isinstance(statement, Revocation) and not leaf.roles & Role.ADMIN:
         raise MembershipError("only an admin may revoke")
     if isinstance(statement, Withdrawal) and not leaf.roles & Role.INVITE:
-        raise MembershipError("signed by a member that may not invite")
+        raise MembershipError("the withdrawal was signed by a member that may not invite")
     try:
         verify(signer(statement), STATEMENT_DOMAIN, _payload(statement), statement.signature)
         if isinstance(statement, Admitted):
@@ -169,4 +178,4 @@ def _verify_admission(grid: bytes, admitted: Admitted) -> None:
         offered = leaf.key, grant.roles, grant.owner or peer_id(leaf.key)
         fits = claim.terms == grant.terms and leaf.subject == offered and not admitted.grant.chain
     if not fits or claim.key != leaf.key:
-        raise MembershipError("the newcomer asked for something else")
+        raise MembershipError("the certificate does not match what the newcomer asked for")

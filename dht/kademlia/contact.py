@@ -26,8 +26,10 @@ USUAL_RTT_S = 0.05
 USUAL_RTT_GAIN = 0.2
 """The weight of a new sample in the average round-trip time over all peers."""
 FALL_FACTOR = 3
-"""A sample below the average weighs this many times more, because a timeout that is too short costs
-only one extra datagram.
+"""The factor by which a sample's weight is multiplied if the sample is below the average.
+
+Estimates therefore fall faster than they rise. That is safe, because a timeout that is too short
+costs only one extra datagram.
 """
 
 
@@ -67,7 +69,9 @@ class PeerState:
     """The state that is kept for one peer. Times are monotonic seconds."""
 
     token: bytes = NO_TOKEN
-    """The token that the peer at `token_address` issued, which our requests must include."""
+    """The token that the peer gave us from `token_address`. Our requests include it to prove that
+    we can receive datagrams at our source address.
+    """
     token_address: Address | None = None
     beyond_usual_s: float = 0.0
     """The moving average of the amount by which this peer's round trips exceed the overall
@@ -113,10 +117,11 @@ class PeerStates:
         """Record a round-trip time to a peer.
 
         `is_exact` is false if the request was retransmitted, in which case `rtt_s` is only an upper
-        bound. The peer's own estimate uses only exact samples (Karn's algorithm). The overall
-        average uses all samples. Otherwise a machine that became slower than the first timeout
-        would never get a sample, and would add to its overload by sending every request three
-        times.
+        bound. The peer's own estimate uses only exact samples (Karn's algorithm).
+
+        The overall average uses all samples. Otherwise, once this machine was so overloaded that
+        every request timed out and was retransmitted, no sample would be exact and the timeout
+        could never grow. The retransmissions would then keep adding to the overload.
         """
         if is_exact:
             state = self.of(id_)

@@ -10,7 +10,8 @@ does not count towards `ALPHA`, so another peer is asked in the meantime.
 - A peer that failed is not asked again in the same lookup, even if other peers report it.
 - A hostile peer could report many dead contacts to crowd out the real ones. Once several contacts
   from one peer have not answered, its remaining contacts are asked last.
-- No task outlives a lookup. At the end, the slow contacts are scheduled for a ping.
+- Open requests are cancelled when a lookup ends. The slow contacts are then scheduled for a ping,
+  to find out whether they have failed.
 - The number of requests and the duration of a lookup are bounded.
 """
 
@@ -39,9 +40,13 @@ CRAWL_S_MAX = 8.0
 ASKED_MAX = 160
 """The most contacts asked in one lookup. A normal lookup among 10,000 peers asks about 30."""
 FALSE_LEADS_MAX = 5
-"""Once this many contacts reported by one peer are slow or have failed, the rest are asked last."""
+"""Once this many of the contacts that one peer reported are slow or have failed, the other contacts
+from that peer are asked last.
+"""
 PAGES_MAX = 64
-"""The most pages read from one peer. It covers a full key even with one record on each page."""
+"""The most pages (datagrams of records) that are read from one peer. This is enough for the most
+records that a key can hold, even if each page has only one record.
+"""
 
 CENSUS_ALPHA = 16
 """The number of members that a `Census` contacts concurrently."""
@@ -70,7 +75,7 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         self._slow_at_s: dict[bytes, tuple[float, Contact]] = {}
         # The requests in flight that are slow.
         self._slow: dict[bytes, Contact] = {}
-        # The peers that reported each contact that is not in the routing table.
+        # For each contact that is not in the routing table, the ids of the peers that reported it.
         self._named_by: dict[bytes, list[bytes]] = {}
         self._changed = trio.Event()
 
@@ -184,7 +189,8 @@ class ContactCrawl(Crawl):
 class ValueCrawl(Crawl):
     """A lookup that collects the records under `key` from the `want` contacts nearest to `node`.
 
-    `node` is the key itself or its antipode (see `dht.core.records.antipode`).
+    `node` is the key itself or its bitwise complement, near which large grids store a second set of
+    copies (see `dht.core.records.antipode`).
     """
 
     def __init__(

@@ -27,8 +27,10 @@ LONELY_S = 3_600.0
 2.3).
 """
 DEPTH_STEP = 5
-"""A full bucket that does not contain this peer's id is still split until its depth is a multiple
-of this number. That shortens lookups (parameter b in section 4.2 of the Kademlia paper).
+"""A full bucket is split if its range contains this peer's id, or if its depth is not a multiple of
+this number. The depth is the length of the prefix that the bucket's ids share.
+
+The extra splits shorten lookups. This is parameter b in section 4.2 of the Kademlia paper.
 """
 
 

@@ -6,8 +6,9 @@ belongs on the `REPLICAS` peers whose ids are nearest to its key.
 
 - Each round makes a bounded number of requests, and each request has a timeout.
 - Intervals vary randomly, so that peers that started together do not act in lockstep.
-- To avoid duplicate traffic, only the two holders nearest to a key copy its records. They send them
-  once to each new contact in the routing table, and again every `Tuning.reoffer_s`.
+- The peers that store a key's records are its holders. To avoid duplicate traffic, only the two
+  holders nearest to the key copy the records. They send the records once to each new holder, and
+  again to all holders every `Tuning.reoffer_s`.
 - A node without contacts keeps trying all addresses that it knows, with growing pauses.
 """
 
@@ -35,14 +36,17 @@ with a probability of about 1 in 100,000.
 """
 ONE_PLACE_MAX = 2 * REPLICAS
 """A node with more contacts than this also stores records near the key's bitwise complement (see
-`dht.core.records.antipode`). In a smaller grid, half of all peers already store each record.
+`dht.core.records.antipode`). A smaller grid needs no second place, because about half of its peers
+or more already store each record.
 """
 SMALL_GRID = 20
 """A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""
 TICK_S = 0.5
 NAMED_PER_TICK = 8
-"""The most contacts reported by other peers that get their first ping in one tick. The resulting 16
-a second fill a routing table within a minute.
+"""The most newly reported contacts that are pinged in one tick.
+
+A contact that another peer reports enters the routing table only after it has answered. At 16 pings
+a second, the table fills within a minute.
 """
 ALARM_S = 5.0
 ALARM_FACTOR = 4
@@ -54,18 +58,20 @@ BOOTSTRAPS_AT_ONCE_MAX = 16
 KEYS_PER_ROUND = 64
 """The most keys that one round of `Upkeep.replicate` examines."""
 STORES_PER_ROUND = 64
-"""A round of `Upkeep.replicate` stops after this many copies, which makes about 13 a second."""
+"""A round of `Upkeep.replicate` stops after sending this many copies, which limits the rate to
+about 13 copies a second.
+"""
 REFRESHES_PER_ROUND = 4
 EXPLORED_PER_ROUND = 4
 """The number of contacts that one round of discovery asks about the emptiest buckets."""
 EMPTIEST_BUCKETS = 3
 SUBTREES_ASKED = 8
-"""The number of subtrees of the id space that a joining node asks about. The remaining subtrees
-contain only 1/256 of all peers.
+"""The number of subtrees of the id space that a joining node asks about (see
+`Upkeep._ask_subtrees`). The remaining subtrees contain only 1/256 of all peers.
 """
 RESPONSIBLE = 2
-"""The number of nearest holders that copy a key's records. It is two because one may have just
-failed.
+"""The number of nearest holders that copy a key's records. A single holder is not enough, because
+it may have just failed.
 """
 
 
@@ -80,7 +86,9 @@ def places(protocol: Protocol, key: bytes) -> list[Target]:
 
 @dataclass
 class _Placed:
-    """The peers that should store a key, as last computed, and the time of the last copy to all."""
+    """The peers that should store a key's records, and when the records were last sent to all of
+    those peers.
+    """
 
     holders: dict[bytes, None]
     offered_s: float
@@ -139,8 +147,9 @@ class Upkeep:
     def _due(self) -> list[Contact]:
         """Return the contacts to ping in this tick.
 
-        They are the contacts suspected of having failed, some that other peers reported, and as
-        many of the longest silent contacts as the ping rate allows.
+        The list has the contacts that are suspected of having failed, and some contacts that other
+        peers reported. It also has the contacts that have been silent the longest, as far as the
+        ping rate allows.
         """
         protocol, now_s = self._protocol, trio.current_time()
         due = []
@@ -236,8 +245,9 @@ class Upkeep:
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_subtrees(self, contact: Contact) -> None:
-        """Ask `contact` for peers in each subtree of the id space that branches off this peer's
-        id.
+        """Ask `contact` for peers at each distance from this peer's id.
+
+        Subtree n consists of the ids that share exactly their first n bits with this peer's id.
         """
         own = self._protocol.source_node.long_id
         async with trio.open_nursery() as nursery:
@@ -306,7 +316,8 @@ class Upkeep:
     def _note_kept(self, key: bytes) -> None:
         """Record the current holders of a newly stored key.
 
-        The sender of a record stores it on all current holders, so only later ones need a copy.
+        The sender of a record stores it on all current holders, so this peer needs to copy it only
+        to peers that become holders later.
         """
         if key not in self._placed:
             nearest = self._protocol.router.find_neighbors(self._place(key), REPLICAS)
@@ -314,7 +325,10 @@ class Upkeep:
             self._placed[key] = _Placed({c.id: None for c in nearest}, offered_s)
 
     def _newcomers(self, key: bytes) -> list[Contact]:
-        """Return the new holders of `key`, or an empty list if nearer peers must supply them."""
+        """Return the holders of `key` to which this peer should copy the key's records.
+
+        The list is empty if peers that are nearer to the key are responsible for the copying.
+        """
         protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)

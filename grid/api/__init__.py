@@ -17,10 +17,10 @@ Internal parts:
 - `session/` holds the process's connection to its job.
 - `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
 - `pickling/` turns functions and data into bytes.
-- `settings/` and `folders/` give a task the process settings and the files that its caller had.
+- `settings/` and `folders/` give a task the same process settings and files as its caller.
 - `analysis/` inspects the user's functions, for example to find out what they capture.
 - `remote_files/` reads and writes files whose contents the peer holds.
 - `patches.py` is the registry of the library functions that the grid wraps.
-- `needs.py` declares the protocol features that a job needs.
+- `needs.py` declares which optional protocol features a peer must support to run the job.
 - `client.py` keeps an old import path working.
 """

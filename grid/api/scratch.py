@@ -38,12 +38,13 @@ def scratch(name: str = "scratch") -> Path:
     """
     if name in ("", ".", "..") or "/" in name:
         raise ValueError(
-            f"{name!r} is no name for a scratch file: "
-            "give one without a folder, such as 'part.parquet'"
+            f"{name!r} is not a valid name for a scratch file: "
+            "give a name without a folder, such as 'part.parquet'"
         )
     global _task
     session = current()
-    # A job may have two sandboxes, and process ids mean something only within one.
+    # A job may have two sandboxes on one machine, and a process id is meaningful only within its
+    # sandbox, so each sandbox has its own folder.
     root = Path(
         session.setup.spool, "scratch", session.setup.sandbox.id if session.setup.sandbox else ""
     )
@@ -60,8 +61,8 @@ def scratch(name: str = "scratch") -> Path:
             for folder in (*own.glob("*"), *ended):
                 shutil.rmtree(folder, ignore_errors=True)
             _task = session.task
-        # We avoid `tempfile` because it imports `random`, which every later task would have to
-        # seed.
+        # We avoid `tempfile` because it imports `random`. Once `random` is imported, the worker has
+        # to seed it before every task, which costs time.
         folder = own / os.urandom(8).hex()
         folder.mkdir(parents=True)
         return folder / name

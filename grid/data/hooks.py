@@ -1,9 +1,9 @@
 """Registers the name "grid" as a backend of joblib and as a scheduler of Dask.
 
 Neither library has entry points for this, so `register` adds the name directly to the library's
-registry, which is a dict in `joblib.parallel` or `dask.base`. It is called as soon as that module
-has been imported. The caller is the package `grid`, or `startup/_peergrid_hooks.py` in programs
-that don't import `grid`.
+registry, which is a dict in `joblib.parallel` or `dask.base`. An import hook calls `register` as
+soon as that module has been imported. The hook is installed by the package `grid`, or by
+`startup/_peergrid_hooks.py` in programs that don't import `grid`.
 
 The registered functions import the real implementation only when they are called, so a program that
 never uses the name doesn't load the grid.

@@ -1,4 +1,4 @@
-"""Stores a large argument once, however many of Dask's or joblib's tasks receive it.
+"""Stores a large argument only once, even if many of Dask's or joblib's tasks receive it.
 
 These libraries often pass the same array or model to many calls. In the script, `Sharing.share`
 stores such a value on the grid with `grid.put` and returns a small placeholder to send instead. In
@@ -36,7 +36,8 @@ DEPTH_MAX = 3
 KNOWN_BYTES_MAX = 256 << 20
 """The limit on the total size of the values that `Sharing` remembers, and thereby keeps alive.
 
-It applies separately to the large and to the small values.
+`Sharing` remembers both the values that it has stored and those that it found too small to store.
+The limit applies to each of the two groups separately.
 """
 KNOWN_MIN = 8
 """The number of large values that are remembered even if they exceed `KNOWN_BYTES_MAX`.

@@ -9,7 +9,7 @@ peer would misread.
 
 Worker processes load the package from disk when they start, so they too can be newer than the peer.
 This works as long as messages and fields are only ever added to `wire.py`. The peer itself imports
-a few modules lazily, and may fail on a new one. An internal error in an older peer is therefore
+a few modules lazily, and may fail if one was upgraded. An internal error in an older peer is thus
 reported with the advice to restart it.
 
 The two releases before 0.2.0 both call themselves 0.1.0, and lack the method `release`. Only the
@@ -26,7 +26,9 @@ from typing import Final
 import grid
 
 UNNUMBERED: Final = "0.1.0"
-"""The version of release 871222d. The release before it reports the same version."""
+"""The version of the second release, commit 871222d. The first release, commit 19180a6, reports the
+same version.
+"""
 FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid join --service)"
@@ -35,9 +37,10 @@ SINCE: Final[dict[str, str]] = dict.fromkeys(("submit", "attach", "trust", "revo
 """The first release that correctly understands each of these requests from current clients.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
-must not ignore. A new method needs no entry, since an older peer refuses it. Release 19180a6 has
-the four methods listed here, but it would drop a job's working folder, locale and network rules,
-and it names machines differently.
+must not ignore. A new method needs no entry, since an older peer refuses it.
+
+The first release accepts the four methods listed here, but would misread them. It would drop a
+job's working folder, locale and network rules, and it identifies machines by different names.
 """
 
 
@@ -81,7 +84,7 @@ def advice(version: str) -> str:
 
 
 class Notice:
-    """Warns the user, once, that the running peer has another version."""
+    """Warns the user, once, that the running peer has a different version than this program."""
 
     def __init__(self) -> None:
         self.show: Callable[[str], None] = lambda text: print(f"grid: {text}", file=sys.stderr)
@@ -91,7 +94,9 @@ class Notice:
         self._shown = ""
 
     def give(self, version: str) -> None:
-        """Show the warning for a peer of this version, unless it matches ours or was already
+        """Show the warning for a peer of this version.
+
+        Do nothing if the version is the same as this program's, or if its warning was already
         shown.
         """
         if version != self._shown and (line := advice(version)):

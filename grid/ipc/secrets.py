@@ -1,12 +1,12 @@
 """Lists the secrets stored on this machine, and the tags that send tasks to the machine.
 
-A secret, such as a database password, is a file in the folder of the peer (this machine's daemon),
-called its home. The peer never sends a secret's value to other machines. Instead, it advertises the
-tag "secret:NAME". A task that needs the secret requires that tag, and so runs only on a machine
-that has it.
+A secret, such as a database password, is a file in the peer's home. The peer is this machine's
+daemon, and its home is its data folder. The peer never sends a secret's value to other machines.
+Instead, it advertises the tag "secret:NAME". A task that needs the secret requires that tag, and so
+runs only on a machine that has the secret.
 
 A job without a sandbox can read the secrets like any other file. A sandboxed job sees them only if
-it may use the network and this machine trusts its submitter.
+the job may use the network and this machine trusts the machine that submitted the job.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from pathlib import Path
 
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
-"""The most secrets on one machine. Their names are sent with each of the peer's requests for
-tasks.
+"""The most secrets on one machine. The limit exists because their names are sent with each of the
+peer's requests for tasks.
 """
 
 

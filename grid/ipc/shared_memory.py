@@ -46,10 +46,13 @@ class SharedMemory:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max if memory.has_memfd() else 0
         self.closed = threading.Event()
-        """An event that the owner sets to have all spare blocks freed at once."""
+        """An event that is set when the pool is no longer needed. All spare blocks are then freed
+        at once.
+        """
         self._lock = threading.Lock()
         self._sent: dict[str, _Block] = {}
-        # The most recently used block is last. It is reused first, since it may still be cached.
+        # The most recently used block is last. It is reused first, since it may still be in the
+        # CPU's cache.
         self._spares: list[_Block] = []
         self._sweeping = False
 
@@ -130,7 +133,10 @@ class SharedMemory:
 
 
 class _Block:
-    """One piece of shared memory. This process maps it only when it is used for the second time."""
+    """One piece of shared memory.
+
+    The first use fills it with write(2). This process maps the block only when the block is reused.
+    """
 
     def __init__(self) -> None:
         self.size = 0
@@ -142,8 +148,8 @@ class _Block:
 
     def write(self, parts: list[Buffer]) -> None:
         """Fill the block with `parts`, which total `size` bytes. Raises OSError or ValueError."""
-        # Fresh memory is filled with write(2), because the kernel would zero it first if it were
-        # mapped.
+        # Fresh memory is filled with write(2). Writing through a mapping would be slower, because
+        # the kernel would first fill the pages with zeros.
         if self._is_new:
             self._is_new = False
             with open(self._fd, "wb", closefd=False) as file:

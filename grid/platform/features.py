@@ -19,8 +19,8 @@ HAS_PROC: Final = not FORCED and os.access("/proc/self/status", os.R_OK)
 
 
 def variables() -> dict[str, str]:
-    """Return the environment variables that force the fallbacks in a child process if they are
-    forced in this process.
+    """Return the environment variables that pass this process's `GRID_FORCE_FALLBACKS` setting on
+    to a child process.
     """
     return {VARIABLE: "1"} if FORCED else {}
 

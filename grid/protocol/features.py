@@ -3,7 +3,8 @@
 The machines of a grid are upgraded at different times. Each peer therefore lists its features when
 it connects (in `Hello.features`), and a message that belongs to a feature is sent only to peers
 that list it. A release that predates the list ignores the field, and counts as having no features.
-Peers ignore names that they don't know, so adding a feature takes only a name and a phrase here.
+Peers ignore names that they don't know, so a new feature needs only a constant in this file and an
+entry in `ABILITIES`.
 """
 
 from typing import Annotated, Final, TypeAlias
@@ -11,8 +12,8 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 PREPARE: Final = "prepare"
-"""The peer answers the message `Prepare`. If it leads a job that it cannot start, it hands the job
-to another peer.
+"""The peer answers the message `Prepare`, which asks it to install a job's packages in advance. If
+the peer is to run a job's script but cannot start it, it hands the job to another peer.
 """
 
 NEEDS: Final = "needs"
@@ -21,8 +22,8 @@ a job uses. See `grid.protocol.gossip.needs`.
 """
 
 FORGET: Final = "forget"
-"""The peer answers `Ask` messages with the methods "forget" and "fetched". See
-`grid.peer.jobs.owner_requests`.
+"""The peer answers `Ask` messages with the methods "forget" and "fetched", which serve to remove
+ended jobs. See `grid.peer.jobs.owner_requests`.
 """
 
 FORMAT_1: Final = "format-1"

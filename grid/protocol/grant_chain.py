@@ -39,8 +39,8 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 
 LINKS_MAX: Final = 128
-"""The most grants in one chain. Verifying that many takes 10 ms. Each transfer halves a range, so
-few chains have more than ten.
+"""The most grants in one chain. Verifying that many takes 10 ms. A helper passes on about half of a
+range at a time, so few chains have more than ten grants.
 """
 CHAIN_BYTES_MAX: Final = 128 << 10
 """The largest total size of a chain's grants. A chain must fit into one message together with the
@@ -49,8 +49,8 @@ tasks' arguments, so tasks with a larger chain are not passed on.
 LEADERS_MAX: Final = 32
 """The number of past leaders whose grants stay valid. Tasks from an even older leader run again."""
 RANGES_KEPT_MAX: Final = 1024
-"""The number of ranges, for one peer and stage, above which `GrantTable.trim` drops finished
-tasks.
+"""If a peer's tasks in one stage consist of more ranges than this, `GrantTable.trim` removes the
+finished tasks to save memory.
 """
 
 Leadership = tuple[bytes, int]
@@ -92,7 +92,7 @@ def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
         if link.grant.job != job or not all(
             0 <= lo < hi <= limits.TASKS_MAX for _, lo, hi in link.grant.works
         ):
-            raise RefusedError("a grant of another job, or of no range of tasks")
+            raise RefusedError("a grant belongs to another job, or has an invalid range of tasks")
     return links
 
 
@@ -170,7 +170,7 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
         links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders
     )
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
-        raise RefusedError("a grant of tasks that its giver was not granted")
+        raise RefusedError("the grant passes on tasks that its giver was not granted")
     named = {
         ref
         for link in links
@@ -178,7 +178,7 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
         for ref in link.grant.segments
     }
     if not named.issuperset(grant.segments):
-        raise RefusedError("a grant with arguments that no leader has named")
+        raise RefusedError("the grant has arguments that no leader has named")
 
 
 def was_granted(
@@ -196,7 +196,9 @@ def was_granted(
 
 
 class HeldChains:
-    """The chains through which this helper received its tasks. Each ends with a grant to it."""
+    """The chains through which this helper received its tasks. Each chain ends with a grant to this
+    helper.
+    """
 
     def __init__(self) -> None:
         self._chains: list[list[Link]] = []
@@ -213,9 +215,10 @@ class HeldChains:
     def show(self, rng: random.Random) -> tuple[Signed, ...]:
         """Return one chain, as proof to another peer that this peer works on the job.
 
-        The choice is random, because some chains may be useless as proof: their leader may have
-        died before the job's log recorded its leadership. If this peer holds no tasks, return the
-        latest chain, because a task that was taken away may still be running here.
+        A chain is useless as proof if the leader that started it died before the job's log recorded
+        that leader. The choice is therefore random, so that repeated attempts find a valid chain.
+        If this peer holds no tasks, return the latest chain, because a task that was reassigned may
+        still be running on this peer.
         """
         links = rng.choice(self._chains) if self._chains else self._latest
         return tuple(link.signed for link in links)

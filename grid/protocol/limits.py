@@ -1,6 +1,6 @@
 """The timeouts and size limits for running jobs, each with its reason.
 
-Any queue, table, message or retry that another peer, a user's script or a long run can make grow
+Other peers, users' scripts and long runs can make queues, tables and messages grow, so each of them
 needs a limit. Each name includes its unit. The descriptions use these terms:
 
 - The *leader* is the peer (daemon) that runs a job's script. A *helper* is another peer that runs
@@ -10,6 +10,7 @@ needs a limit. Each name includes its unit. The descriptions use these terms:
 - A *stage* is a group of tasks, such as those of one `grid.map`. A *segment* holds the pickled
   arguments or results of consecutive tasks.
 - A *blob* is a stored file that is named by its hash.
+- A *slot* is a peer's capacity to run one task, by default one core.
 """
 
 from typing import Final
@@ -19,12 +20,12 @@ from typing import Final
 HEARTBEAT_S: Final = 0.5
 """The interval at which a helper sends the leader a heartbeat that lists the tasks it holds."""
 CLAIM_MISSED_MAX: Final = 2
-"""The number of heartbeat intervals in which no peer lists a task before it is queued again. One
-would be too few, because the task may be on its way from one peer to another.
+"""A task is queued again if no helper's heartbeat has listed it for this many intervals. One
+interval would be too short, because the task may be on its way from one peer to another.
 """
 LEASE_S: Final = 3.0
-"""The time without a heartbeat after which a helper loses its tasks, even if it is still
-connected.
+"""The length of a helper's lease. A helper that sends no heartbeat for this long loses its tasks,
+even if it is still connected.
 """
 CLAIMANTS_MAX: Final = 32
 """The most helpers that may send heartbeats every `HEARTBEAT_S`. With twice as many helpers, each
@@ -32,8 +33,8 @@ sends half as often, so the leader's load stays constant. Leases get longer by t
 a broken connection is still noticed at once.
 """
 LEASE_HEARTBEATS: Final = 6
-"""The length of a lease as a number of heartbeat intervals, for when the interval has been
-changed.
+"""The length of a lease as a number of heartbeat intervals. It is used if the interval differs from
+`HEARTBEAT_S`.
 """
 GRAIN_S: Final = 0.05
 """The target duration of the batch of tasks that a worker gets at once. It is long enough to make
@@ -48,18 +49,24 @@ STEAL_TIMEOUT_S: Final = 5.0
 acknowledgement.
 """
 STEAL_BACKOFF_S: Final = 0.02
-"""The first pause after an unsuccessful request for tasks. It doubles with each further one."""
+"""The pause after a thief's first unsuccessful request for tasks. It doubles with each further
+unsuccessful request.
+"""
 STEAL_BACKOFF_S_MAX: Final = 1.0
 """The longest such pause, which limits how long a thief takes to find new tasks by itself."""
 STEAL_PARKED_S: Final = 0.25
-"""The shortest pause between requests to a victim that has promised to report new tasks."""
+"""The shortest pause between requests to a victim that has promised to notify the thief when it has
+tasks again.
+"""
 THIEVES_PER_S_MAX: Final = 128
-"""The number of requests per second that a leader is willing to get from idle thieves. If more
-thieves are idle, it asks each to slow down. Some thief still finds new tasks just as quickly.
+"""The number of requests per second that a leader accepts from idle thieves.
+
+If the thieves would send more, the leader asks each of them to slow down. The total rate stays the
+same, so new tasks are still found quickly.
 """
 REFERRAL_S: Final = 1.0
-"""After a leader has referred a thief to a helper, it assumes for this long that the helper has
-fewer tasks, unless the helper's next heartbeat comes first.
+"""After referring a thief to a helper, the leader assumes that the thief has taken some of the
+helper's tasks. The assumption lasts this long, or until the helper's next heartbeat.
 """
 COMPLETION_DELAY_S: Final = 0.01
 """The time for which a helper collects results, so that many share one message and one
@@ -78,19 +85,21 @@ CONTROL_TIMEOUT_S: Final = 10.0
 POLL_S_MAX: Final = 20.0
 """The longest time that a request for a job's new output waits before it has to be repeated."""
 WORKER_EXIT_S: Final = 1.0
-"""The time that a worker gets to exit after closing its socket, so that its own exit status is
-seen.
+"""The time that a worker gets to exit after closing its socket. Killing it sooner would hide its
+real exit status.
 """
 WORKER_RESTART_S: Final = 0.2
-"""The pause after a worker has failed to start. Memory may be available again after it."""
+"""The pause before a worker that failed to start is started again. The cause may be a brief
+shortage of memory.
+"""
 RESEND_S: Final = 5.0
 """A helper sends results again if the leader has not acknowledged them within this time."""
 
 # ---- tasks ----
 
 RETRIES_LOST_MAX: Final = 3
-"""The number of times that a task is retried after its worker died. A task that exceeds this fails,
-because it most likely causes the crashes.
+"""The number of times that a task is retried after its worker died. After that the task fails,
+because it is most likely the cause of the crashes.
 """
 TASKS_MAX: Final = 1 << 40
 """The most tasks in one stage. No job can reach this, and it is far below msgpack's largest
@@ -101,8 +110,8 @@ STAGES_MAX: Final = 1_000_000
 about 1 KiB of the leader's memory.
 """
 LOOPS_MAX: Final = 256
-"""The most loops (calls of `grid.resume`) in a script whose checkpoints are saved. The last
-checkpoint of each loop stays in the job's log.
+"""The most loops (calls of `grid.resume`) in a script whose checkpoints are saved. The limit exists
+because the last checkpoint of each loop stays in the job's log.
 """
 CHECKPOINT_BLOBS_MAX: Final = 12_000
 """The most blobs that one checkpoint may refer to, since the list must fit into one log entry."""
@@ -150,16 +159,14 @@ RESULT_MEMORY_BYTES_MAX: Final = 64 << 20
 disk.
 """
 CREDIT_BYTES: Final = 16 << 20
-"""The most bytes of results that may have been sent to a process without its confirming that it has
-read them.
+"""The flow control window for results. At most this many bytes may have been sent to a process that
+has not yet confirmed reading them.
 """
 TASKS_AHEAD_MAX: Final = 1 << 21
-"""The number of unfinished tasks in a stage above which the process that creates them must
-pause.
-"""
+"""If a stage has more unfinished tasks than this, the process that creates them must pause."""
 ARGUMENT_BYTES_AHEAD_MAX: Final = 4 << 30
-"""The size of the arguments of a stage's unfinished tasks, in memory and on disk, above which the
-process that creates them must pause.
+"""If the arguments of a stage's unfinished tasks exceed this size, in memory and on disk together,
+the process that creates the tasks must pause.
 """
 FUNCTION_BYTES_MAX: Final = 64 << 20
 """The largest size of a pickled function, including the values that it refers to."""
@@ -174,10 +181,11 @@ fetches the files, hold all paths in memory.
 LOG_BYTES_MAX: Final = 1 << 30
 """The largest size of a script's stdout, and likewise of its stderr, on the leader's disk."""
 FREE_BYTES_MIN: Final = 32 << 20
-"""The disk space that a peer keeps free. Below it, unneeded blobs are deleted, and a job that
-writes more output is ended. The reserve covers up to 8 MiB of buffered events, which are written
-both to the job's log and to its output file, and the 12 MiB that are copied when the log is
-compacted.
+"""The disk space that a peer keeps free. If less is free, unneeded blobs are deleted, and a job
+that writes more output is ended.
+
+The reserve covers two needs. Up to 8 MiB of a job's events may be buffered in memory, and they are
+written twice: to the job's log and to its output file. Compacting the log copies another 12 MiB.
 """
 PRINT_BYTES_MAX: Final = 4 << 20
 """The amount of text printed by tasks that a leader keeps for users. The oldest is dropped
@@ -199,13 +207,15 @@ NEIGHBOURS: Final = 8
 almost certainly connected.
 """
 WAITING_THIEVES_MAX: Final = 32
-"""The most idle thieves that a victim notifies when it has tasks again. Others have to ask."""
+"""The most idle thieves that a victim notifies when it has tasks again. Any further thieves must
+keep asking.
+"""
 SEEKING_MAX: Final = 4_096
 """The most idle thieves that a leader keeps track of."""
 HINTS_MAX: Final = 4
-"""The most other peers that a victim without tasks suggests to a thief."""
+"""A victim that has no tasks suggests at most this many other peers for the thief to ask."""
 HOLDERS_MAX: Final = 16
-"""The most peers that a leader remembers as storing one blob."""
+"""The most peers that a leader remembers as having a copy of one blob."""
 HAVE_MAX: Final = 256
 """The most newly stored blobs that a helper reports in one message."""
 DECLARATIONS_KEPT_MAX: Final = 4_096

@@ -91,7 +91,9 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
 
 
 def _ability(feature: str) -> str:
-    """Return a phrase that describes a feature. A feature of a later release is only named."""
+    """Return a phrase that describes a feature. For a feature that this release doesn't know, the
+    phrase just gives the feature's name.
+    """
     return ABILITIES.get(feature) or f"use the feature {re.sub(r'[^ -~]', '?', feature)!r}"
 
 

@@ -16,11 +16,15 @@ from typing import Final
 from grid.transport.noise import Buffer
 
 SLOW_BYTES_PER_S: Final = 15e6
-"""Connections below this speed are compressed. It is faster than Fast Ethernet and most Wi-Fi, and
-a quarter of the speed at which an old core compresses.
+"""Data is compressed on connections that are slower than this speed.
+
+Fast Ethernet and most Wi-Fi are below the threshold. Even an old core compresses four times as
+fast, so compression does not become the bottleneck.
 """
 SAMPLE_BYTES: Final = 8 << 10
-"""A sample of this size is compressed first, so incompressible data costs only 0.2 ms per MB."""
+"""The size of the sample that is compressed first to test a chunk. Thanks to this test,
+incompressible data wastes only 0.2 ms per MB.
+"""
 RATIO_MAX: Final = 0.9
 """A chunk is compressed only if its sample shrinks to at most this fraction of its size."""
 LEVEL: Final = 1

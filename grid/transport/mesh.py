@@ -3,7 +3,8 @@
 Callers address a peer by its id, and the mesh opens, reuses and closes connections for them.
 Incoming traffic goes to a `MeshHandler`. Each pair of peers has one control connection, which
 carries messages and requests in both directions. Blobs (stored files, identified by their hashes)
-use a separate connection, so that a heartbeat never waits behind megabytes of data.
+use a separate connection, so that a heartbeat never waits behind megabytes of data. A `Link` is one
+connection of either kind, and to dial a peer means to open a connection to it.
 
 - `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
 - A peer's messages are handled in order, one at a time, between the handler's `on_up` and
@@ -161,7 +162,7 @@ class Mesh:
     def running(self) -> Overseer:
         """The nursery for this mesh's tasks. Raises PeerUnreachable unless `run` is running."""
         if self._nursery is None:
-            raise PeerUnreachable(self.id, "its mesh is not running")
+            raise PeerUnreachable(self.id, "this peer's mesh is not running")
         return self._nursery
 
     async def _housekeeping(self) -> None:
@@ -200,7 +201,11 @@ class Mesh:
             try:
                 self._membership.amendments.check(link.channel.hello.chain, self._clock())
             except MembershipError as error:
-                self._lose(self._remote(link.channel.peer), link, f"no member any more: {error}")
+                self._lose(
+                    self._remote(link.channel.peer),
+                    link,
+                    f"the peer is not a member any more: {error}",
+                )
 
     # ---- connections ----
 
@@ -208,7 +213,9 @@ class Mesh:
         return [remote.id for remote in self._remotes.values() if remote.link is not None]
 
     def neighbours(self) -> list[PeerId]:
-        """Return the connected peers for which either side has called `keep`."""
+        """Return the connected peers whose connection is permanent, because either side has called
+        `keep`.
+        """
         links = {
             remote.id: remote.link for remote in self._remotes.values() if remote.link is not None
         }
@@ -299,15 +306,16 @@ class Mesh:
         return self._accept(channel, address, began)
 
     def _accept(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """Decide on a member's incoming connection from `address`, and adopt it if it is accepted.
+        """Decide on a member's incoming connection from `address`, and start to use it if it is
+        accepted.
 
-        If two peers dial each other at the same time, the connection that the lower id opened wins.
-        The peer with the lower id therefore refuses the incoming connection once its own dial has
+        If two peers dial each other at the same time, the connection opened by the peer with the
+        lower id wins. That peer therefore refuses the incoming connection once its own dial has
         authenticated the other side.
 
         `began` is the time at which the incoming connection arrived. If that was before our own
-        dial completed, the other side has already abandoned it, and adopting it would replace a
-        working connection with a dead one.
+        dial completed, the other side has already abandoned the incoming connection. Accepting it
+        would replace a working connection with a dead one.
         """
         remote = self._remote(channel.peer)
         self._book.learn_from(channel.hello, address, dialled=False)
@@ -318,7 +326,7 @@ class Mesh:
         )
         if ahead and self.id < remote.id and not for_blobs:
             return Verdict(
-                Code.DUPLICATE, "the peer's own dial to this one has succeeded, or is about to"
+                Code.DUPLICATE, "the peer has already connected to the caller, or is about to"
             )
         if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
             (for_blobs or link is None) and not self._make_room()
@@ -338,12 +346,14 @@ class Mesh:
         self._lose(
             self._remotes[oldest.channel.peer],
             oldest,
-            "too many connections, this one was idle longest",
+            "there are too many connections, and this one was idle longest",
         )
         return True
 
     def _unused(self, silent_s: float) -> list[Link]:
-        """Return the unneeded connections that have carried only pings for `silent_s` seconds."""
+        """Return the connections that are not in use and have carried only pings for `silent_s`
+        seconds.
+        """
         until = trio.current_time() - silent_s
         return [link for link in self._links if link.quiet and link.last_used < until]
 
@@ -405,8 +415,9 @@ class Mesh:
             ).aclose()
 
     async def knock(self, address: Address) -> None:
-        """Connect to the member at `address` only to get proof of this peer's revocation, if
-        any.
+        """Connect to the member at `address` to find out whether this peer has been revoked.
+
+        If it has, the member refuses the connection and sends the signed revocation as proof.
         """
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, KNOCK)).aclose()
@@ -493,7 +504,7 @@ class Mesh:
                 raise PeerUnreachable(peer, remote.why)
             await self.connect(peer)
         if remote.link is None:
-            raise PeerUnreachable(peer, "its connections break as soon as they stand")
+            raise PeerUnreachable(peer, "its connections break as soon as they are established")
         return remote.link
 
     # ---- blobs ----
@@ -511,13 +522,13 @@ class Mesh:
                     data = await link.request(codec.encode(ReadBlob(blob, offset, length)))
             except trio.TooSlowError:
                 raise PeerUnreachable(
-                    peer, f"a piece of a blob took over {BLOB_READ_S:g} s"
+                    peer, f"downloading a piece of a blob took over {BLOB_READ_S:g} s"
                 ) from None
             except RemoteError as error:
                 raise PeerUnreachable(peer, error.text) from error
         if 0 < len(data) < length:
-            # A short answer is compressed. Decompressing blocks the event loop for only a few
-            # milliseconds, far less than the transfer took.
+            # An answer that is shorter than requested is compressed data. Decompressing it blocks
+            # the event loop for only a few milliseconds, far less than the transfer took.
             data = compression.decompress(data, length)
         if len(data) != length:
             raise BlobMissing(peer, blob)

@@ -57,7 +57,9 @@ class OutgoingQueue:
             self._nursery.start_soon(self._deliver, peer)
             return
         if len(queue) >= QUEUE_MAX:
-            log.warning("peer %s does not take its messages: dropped", peer.hex()[:8])
+            log.warning(
+                "peer %s is not reading its messages, so its queue was dropped", peer.hex()[:8]
+            )
             queue.clear()
             self._lost(peer)
             return

@@ -1,12 +1,12 @@
-"""Accepts incoming connections for `grid.transport.mesh`, up to the decision whether to keep them.
+"""Accepts incoming connections for `grid.transport.mesh`, and decides whether to keep each one.
 
-`Reception` runs the handshake and then checks the caller. A member's connection is handed to the
-mesh. A machine with a valid invite gets a certificate, and any other caller is refused. The caller
-is sent the decision as a `Verdict`.
+The mesh manages this daemon's connections to other peers. `Reception` runs the handshake and then
+checks the caller. A member's connection is handed to the mesh. A machine with a valid invite gets a
+certificate, and any other caller is refused. The caller is sent the decision as a `Verdict`.
 
 - Unfinished handshakes are limited in number and duration, and new ones are rate-limited (see
   `grid.transport.pacing`).
-- No claim of a caller is trusted before the handshake has proven it.
+- Nothing that a caller says about itself is trusted before the handshake has proven it.
 - Each failure is counted by its kind and affects only its own connection.
 """
 
@@ -45,8 +45,8 @@ log = logging.getLogger(__name__)
 ACCEPT_PAUSE_S: Final = 0.1
 """The pause after `accept` has failed, for example because no file descriptor was free."""
 ADMIT_MARGIN_S: Final = 1.0
-"""An admission times out this much earlier than the joining machine does, so that the machine
-learns the reason.
+"""This peer gives up checking an invite this much earlier than the joining machine gives up
+waiting, so that the machine still receives the reason.
 """
 
 
@@ -145,7 +145,7 @@ class Reception:
             )
             raise
         self._pacing.refund(source_of(remote[0]))
-        verdict = Verdict(Code.REFUSED, "the peer has no use for this connection")
+        verdict = Verdict(Code.REFUSED, "the peer does not support this connection's purpose")
         if purpose in (PEER, BLOBS):
             verdict = await self._accept(channel, remote, began)
         if verdict.code != Code.OK:
@@ -157,7 +157,8 @@ class Reception:
         if self._joins >= JOINS_MAX:
             self._counters["joins_refused"] += 1
             return await self._send_and_close(
-                channel, Verdict(Code.FULL, "the peer admits too many others just now: try again")
+                channel,
+                Verdict(Code.FULL, "too many machines are joining through this peer: try again"),
             )
         self._joins += 1
         try:
@@ -180,7 +181,10 @@ class Reception:
             return Verdict(error.code, error.text)
         except Exception as error:
             self._service.fault(channel.peer, error)
-            return Verdict(Code.REFUSED, f"the peer failed on this invite: {type(error).__name__}")
+            return Verdict(
+                Code.REFUSED,
+                f"the peer failed on this invite with an internal error: {type(error).__name__}",
+            )
         return Verdict(
             Code.OK,
             "",

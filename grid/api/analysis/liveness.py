@@ -1,8 +1,8 @@
 """Finds the variables that the running script may still read after its current call returns.
 
 A task runs in another process, so its changes to the script's data are lost. `lost_updates.py`
-reports that as an error only if the script reads the data afterwards. This module answers that
-question in the script's process, while the script is inside a call such as `grid.map`.
+reports that as an error only if the script reads the data afterwards. This module looks for such
+reads in the script's process, while the script is inside a call such as `grid.map`.
 
 It walks the stack to find the current position in each of the user's active functions, and parses
 their source. A read counts if it comes after that position, or if it is inside a loop that contains
@@ -14,8 +14,9 @@ example, `seen` is read later but `cache` is not:
     print(seen)
 
 The analysis compares only names, and when in doubt it assumes that a name is read. It does not
-distinguish variables that share a name, except that it lists a function's local variable as
-`name@`.
+distinguish variables that share a name. The one exception is that reads of a function's local
+variable `x` are listed as `x@`, so that they don't count as reads of a global variable called
+`x`.
 
 It also records how each name is read, because that limits which changes the script could notice.
 For example, `len(rows)` does not reveal a change inside one row.
@@ -126,7 +127,8 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
     read: defaultdict[str, set[str]] = defaultdict(set)
     bound: set[str] = set()
     bodies: dict[str, list[_Scope]] = {}
-    # The script may also call other functions from the files that define the tasks.
+    # The script may call other functions from the files that define the tasks, so those files are
+    # parsed even if none of their code is on the stack.
     for file, *_ in tasks:
         places.setdefault(file, {})
     pending: list[tuple[str, str]] = []
@@ -170,7 +172,8 @@ def _locals_of(frame: types.FrameType) -> dict[str, Any]:
     """
     found = frame.f_locals
     copy = dict(found)
-    # A higher reference count means that the script holds the dictionary, through `locals()`.
+    # If the script holds the dictionary through `locals()`, the reference count is higher, and the
+    # dictionary must stay intact.
     if type(found) is dict and sys.getrefcount(found) <= 3:
         found.clear()
     return copy
@@ -282,7 +285,10 @@ class _Scope:
         return ast.iter_child_nodes(part)
 
     def read_after(self, place: Position) -> Iterator[tuple[str, str]]:
-        """Yield the name and the way of each read that may follow the call that ends at `place`."""
+        """Yield each read that may follow the call that ends at `place`.
+
+        A read is a pair of the name and the way in which it is read, such as VALUE or LENGTH.
+        """
         loops = [(whole, once) for whole, once in self.loops if whole[0] < place <= whole[1]]
         for name, way, at in self.reads:
             if at > place or any(

@@ -2,7 +2,7 @@
 
 Each `grid.submit` checks whether the script's files, definitions and modules have changed since the
 function was sent to the workers. That costs a few microseconds, which matters only for the most
-trivial functions. For those functions the check can be skipped, because their calls can't observe
+trivial functions. The check can be skipped for a function that is proven to be unable to observe
 such changes.
 
 This is only an optimization, so it must never guess. We call a function closed if it meets these

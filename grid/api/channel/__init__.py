@@ -10,5 +10,6 @@ Start with `reading.py`, which explains which thread does what.
 - `open_stages.py` tracks the unfinished stages. A stage holds the calls of one `map`, or the
   submitted calls of one function.
 - `requests.py` sends requests to the peer, such as "store this data", and waits for the replies.
-- `task_slot.py` lets the peer run another task while a worker's task waits for calls of its own.
+- `task_slot.py` lets the peer use a task's core for other tasks while that task is waiting for the
+  results of calls that it has made.
 """

@@ -11,12 +11,13 @@ therefore assume that the callbacks of all earlier results have run. To keep tha
 callback thread settles a future if the future has callbacks, or if any callbacks are still queued.
 Otherwise the reader settles the future at once, which saves a switch between threads.
 
-In the standard pool, a callback that waits for another future blocks for ever. Here it works: while
-a callback waits for the grid, futures are settled at once and only their callbacks stay queued.
+In the standard pool, a callback that waits for another future blocks for ever. We allow such waits:
+while a callback waits for the grid, futures are settled at once and only their callbacks are
+queued.
 
-This class also counts backlogs. A backlog holds the calls that an `Executor` with `max_workers` has
-not sent yet. Like a callback, it can still make calls, so the script must wait for it before it
-exits.
+`Callbacks` also counts backlogs. A backlog holds the calls that an `Executor` with `max_workers`
+has not sent yet. Like callbacks, backlogs lead to further calls, so the script must not exit before
+all backlogs have ended.
 """
 
 from __future__ import annotations
@@ -94,7 +95,8 @@ class Callbacks:
         return self.ended == self.queued and not self._backlogs
 
     def complete(self, futures: Iterable[Future], outcome: object) -> None:
-        """Settle the futures with `outcome` and run their callbacks, or queue them for that.
+        """Settle the futures with `outcome`, or leave that to the callback thread, and queue their
+        callbacks.
 
         This never waits for a callback, so the reader may call it.
         """
@@ -104,7 +106,8 @@ class Callbacks:
                 entry = future, outcome
                 if at_once or (self.ended == self.queued and not future._done_callbacks):
                     future.settle(outcome)
-                    if not future._done_callbacks:  # Another thread may just have added one.
+                    # Check again, because another thread may just have added a callback.
+                    if not future._done_callbacks:
                         continue
                 else:
                     self._unsettled.append(entry)
@@ -115,8 +118,8 @@ class Callbacks:
 
     @contextlib.contextmanager
     def stalled(self) -> Iterator[None]:
-        """Settle futures at once during this block, in which the running callback waits for the
-        grid.
+        """Settle futures without delay during this block. Use it while a callback waits for a
+        result, which the callback thread would otherwise never settle.
         """
         with self.changed:
             self._stalled = True
@@ -141,7 +144,9 @@ class Callbacks:
             self.changed.notify_all()
 
     def run_without_thread(self) -> None:
-        """Run the queued callbacks in the calling thread if Python has refused to start one."""
+        """If Python refused to start the callback thread, run the queued callbacks in the calling
+        thread.
+        """
         if self._queue and self._thread is None and not self._running:
             while self._queue:
                 self._run_next()

@@ -16,7 +16,7 @@ Each process has its own copy of the job's folder. These modules synchronize the
 These modules deal with files that are written outside the job's folder:
 
 - `outside_writes.py` is their entry point, and warns about files that stay on another machine.
-- `private.py` explains how files in a sandbox's /tmp and home are returned, and sends them.
+- `private.py` sends the files that tasks leave in a sandbox's /tmp and home directory.
 - `leftovers.py` receives those files in the script's process.
 - `tmp_hooks.py` records which task has created or removed each of those files.
 

@@ -1,10 +1,13 @@
 """Packs the changes that a caller has made to its folder, so that its tasks see the same files.
 
 Every process of a job starts with a copy of the submitted files, called the base snapshot. Before
-each call, the caller stores its changes since the previous call as a blob, called a layer. The call
-names all layers so far, and a worker applies them in order (`folder.py`). A script that runs again
-must produce the same layers for the files that it wrote itself, because a restarted job has to
-recognize its earlier calls.
+each call, the caller stores its changes since the previous call as a layer. A layer is a blob,
+which is an immutable file that other machines can fetch by its hash. The call lists all layers so
+far, and a worker applies them in order (`folder.py`).
+
+After a failure, the script is run again, and its calls are matched with the recorded ones. The
+files that the script itself wrote must therefore have the same fingerprint in every run (see
+`Layers`).
 
 A file that is open for writing only is unfinished, so it is left out. A file that is open for both
 reading and writing is assumed to be a database or a memory map. It is sent with the contents that
@@ -12,9 +15,9 @@ it has on disk.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
-a log-structured merge tree. The merge starts at the first layer that has no more names than all
+a log-structured merge tree. The merge starts at the first layer that has no more files than all
 later layers together. Large layers are therefore seldom sent again, and workers that have applied
-them can keep them.
+them can keep them. Throughout this file, a name is a path relative to the job's folder.
 """
 
 from __future__ import annotations
@@ -46,16 +49,17 @@ LAYERS_MAX: Final = 32
 so there must not be many.
 """
 SMALL_LAYER_NAMES: Final = 64
-"""The number of names up to which a layer always joins a merge. Merging drops outdated versions of
-the layer's files.
+"""A layer with at most this many names is always included in a merge. That is cheap, and it drops
+outdated versions of the layer's files.
 """
 
 Layers: TypeAlias = tuple[tuple[str, int, int], ...]
 """The layers that turn the base snapshot into a caller's folder, oldest first.
 
 Each entry holds the blob's hex hash, the blob's size, and a fingerprint of all files that the
-caller itself had written by then. The blobs also contain files that arrived with results, so they
-depend on the order of arrival. The fingerprint is the same in every run of the script.
+caller itself had written when the layer was made. The hashes can differ between runs of the script,
+because layers also contain the files that tasks returned, in whatever order those arrived. The
+fingerprint leaves out the tasks' files, so it is the same in every run.
 """
 
 
@@ -80,7 +84,7 @@ class LayerBuilder:
         self._lock = threading.RLock()
         self._shared: tuple[str, ...] = ()
         """The names of the files that are open for reading and writing. They may change without an
-        event, so their states are compared at each call.
+        inotify event, so their states are compared at each call.
         """
         self._unsent: list[Change] = []
         """The changes of the next layer. They stay here until the layer has been stored."""
@@ -92,7 +96,9 @@ class LayerBuilder:
         self._owns_states = False
         """False while `_states` is the dictionary passed to `begin`, which is copied on write."""
         self._records: list[_Record] = []
-        """One record for each layer that this process has added, at the end of `_layers`."""
+        """One record for each layer that this process has added. Those layers are the last ones in
+        `_layers`.
+        """
         self._next = _Record()
         self._bytes = 0
         self._own: dict[str, int] = {}
@@ -199,8 +205,9 @@ class LayerBuilder:
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
         """Drop the layers that will be merged into the next one.
 
-        `earlier` holds the previous state of each name in the next layer. Return it, updated with
-        the states from before the dropped layers.
+        `earlier` maps each name in the next layer to the state that it had before that layer.
+        Return `earlier` extended to cover the dropped layers, so that it gives the states before
+        all of them.
         """
         sizes = [len(record.before) for record in self._records]
         joins = (

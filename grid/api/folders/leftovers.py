@@ -1,27 +1,27 @@
-"""Returns the files that a job leaves in its sandboxes' /tmp and home to the user.
+"""Returns the files that a job leaves in its sandboxes' /tmp and home directory to the user.
 
-A job runs in one sandbox on each machine, and each sandbox has its own /tmp and home, which are
-deleted with it. Workers therefore attach the files that tasks leave there to the tasks' results
+A job runs in one sandbox on each machine. Each sandbox has its own /tmp and home directory, which
+are deleted with it. Workers therefore attach the files that tasks leave there to the tasks' results
 (`private.py` explains how). This module runs in the script's process and reassembles those files in
 a temporary folder, with one copy for each file and sandbox. When the script ends, the copies and
 the files in the script's own sandbox are placed in `grid-outside/` in the working folder. For
 example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
 Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
-of bytes its task may have written, and normally includes those bytes. A stated range that never
-arrives is an error. Bytes that no result states were written by a run whose result was discarded,
-so they are cut out of the file.
+of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
+range never arrive, the file is reported as lost. If no result states a range, its bytes were
+written by an attempt at a task whose result was discarded, so they are cut out of the file.
 
 Further rules:
 
 - Nothing is written outside the working folder or under a hidden name. A name such as `.config`
   becomes `_.config`.
 - If machines have different files of the same name, all are kept, as NAME, NAME.~1~ and so on. A
-  file that is only a prefix of another one is dropped, unless a finished task is known to have
-  written it.
+  file whose contents are only a prefix of another one's is probably from an interrupted task. It is
+  dropped, unless a finished task is known to have written it.
 - A file that the script removes counts as removed on all machines.
-- The same holds for a file that a task removes, unless another task is known to have written the
-  file, or the file changed in a later call.
+- So does a file that a task removes, unless another task is known to have written the file, or the
+  file changed in a later call.
 """
 
 from __future__ import annotations
@@ -58,10 +58,11 @@ so that the job's other files still fit.
 SHOWN_MAX: Final = 3
 """The number of files that a message lists by name."""
 REMOVALS_MAX: Final = 10_000
-"""The most removals that are remembered for results that have yet to arrive.
+"""The most removals that are remembered.
 
-Older removals can be forgotten, because such results come from tasks that ran at about the same
-time as the removal.
+A removal is remembered because a result that arrives later may still include the removed file. Such
+a result comes from a task that ran at about the same time as the removal, so old removals can be
+forgotten.
 """
 
 Ranges: TypeAlias = tuple[Range, ...]
@@ -106,7 +107,7 @@ class _Copy:
 
 
 class Leftovers:
-    """The files that tasks have left in other sandboxes than this process's own.
+    """The files that tasks have left in sandboxes other than this process's own.
 
     A file is identified by a name that is the same on all machines, such as "tmp/a.csv".
     """
@@ -117,7 +118,9 @@ class Leftovers:
         self._copies: dict[str, dict[str, _Copy]] = {}
         """The copies by file name, and then by sandbox ID."""
         self._removals: dict[str, tuple[int, int]] = {}
-        """The last call that removed each name, and the time in ns when that report arrived."""
+        """For each removed name, the number of the last call that removed it, and the time in ns at
+        which the removal was reported.
+        """
         self._own: dict[str, tuple[int, bool]] = {}
         """The equivalents of `_Copy.call` and `_Copy.held` for the files in this process's
         sandbox.
@@ -146,8 +149,8 @@ class Leftovers:
             copies = self._copies.setdefault(version.name, {})
             copy = copies.setdefault(version.sandbox, _Copy(version, self._new_path(), call))
             copy.held |= version.held
-            # A newer base means that the file was rewritten, so the bytes received so far are
-            # stale.
+            # `base` is the number of the last version that rewrote the file instead of appending to
+            # it. If `base` has grown, the bytes received so far are stale.
             if version.base > copy.version.base:
                 copy.named = copy.arrived = ()
                 changes.remove(copy.path)
@@ -186,7 +189,7 @@ class Leftovers:
 
         `store` takes the path of a file, saves the file, and returns a value that represents it.
         """
-        # A resumed script numbers its calls from 0 again.
+        # A resumed script numbers its calls from 0 again, so the saved call numbers are reset too.
         return [(replace(copy, call=0), store(copy.path)) for copy in self._remaining()]
 
     def restore(self, saved: list[Any], write: Callable[[str, Any], None]) -> None:
@@ -268,7 +271,8 @@ class Leftovers:
         """
         for copy in self._remaining(name):
             copy.removed = True
-            # The script may have read only its own machine's files, and assumed that it had all.
+            # Warn, because the script may have read the file before removing it, and assumed that
+            # it had seen the output of all machines.
             if not self._warned:
                 self._warned = True
                 _warn(
@@ -294,11 +298,13 @@ class Leftovers:
             # Python's streams are closed, so any file that is still open belongs to C code.
             held = {f"/{name}" for name in open_inodes("/").values()}
             if names := [name for name, path in own.items() if path in held]:
-                _warn(f"the script didn't close {listed(names)}: what comes home may be incomplete")
+                _warn(
+                    f"the script didn't close {listed(names)}: the returned copy may be incomplete"
+                )
             self._deliver(own, workdir)
         except OSError as error:
             raise GridError(
-                f"what the job left in /tmp or ~ can't be put into {FOLDER}/: {error}"
+                f"the files that the job left in /tmp or ~ can't be put into {FOLDER}/: {error}"
             ) from error
         finally:
             self._cleanup.close()
@@ -322,7 +328,8 @@ class Leftovers:
                 found[name] = [*paths, copy.path]
                 if copy.close_gaps():
                     cut.add(name)
-            # If a file of the same size has arrived, the task has run again on another machine.
+            # Some bytes are missing. If there is a complete file of the same size, we assume that
+            # the task ran again on another machine, so nothing is lost.
             elif copy.version.size not in map(os.path.getsize, paths):
                 lost.add(name)
         room_bytes = BYTES_MAX
@@ -336,24 +343,27 @@ class Leftovers:
         _copy_out(found, workdir)
         if found:
             _warn(
-                "a sandbox has its own /tmp and ~, empty at first; "
+                "a sandbox has its own /tmp and ~, which start empty; "
                 f"what the job left there is in {FOLDER}/: {listed(found)}"
             )
         if several:
             _warn(
                 f"several machines each wrote their own {listed(several)}; "
-                "those that differ are kept as NAME.~1~ and so on"
+                "copies that differ are kept as NAME.~1~ and so on"
             )
         if cut:
             _warn(
-                f"{listed(cut)} may come home in pieces, "
-                "as tasks that appended to it ran again or the script resumed"
+                f"{listed(cut)} may be returned in pieces, "
+                "because tasks that appended to the file ran again, or the script resumed"
             )
         if lost:
-            how = "write results to a relative path, and remove the rest or make it with tempfile"
+            how = (
+                "write results to a relative path, and remove other files "
+                "or create them with tempfile"
+            )
             raise GridError(
-                f"{listed(lost)} stayed in a sandbox, "
-                f"too large to bring home or on a machine that is gone: {how}"
+                f"{listed(lost)} stayed in a sandbox, because each file is "
+                f"too large to return or on a machine that is gone: {how}"
             )
 
 
@@ -364,7 +374,8 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
     """
     shown = {re.sub(r"/(?=_*\.)", "/_", f"{FOLDER}/{name}"): paths for name, paths in found.items()}
     taken = {name[: slash.start()] for name in shown for slash in re.finditer("/", name)}
-    # Reverse order handles a file that is really called NAME.~1~ before NAME's copies.
+    # A job's own file may be called NAME.~1~. In reverse order, that file gets its name before the
+    # copies of NAME can take it.
     for name, paths in sorted(shown.items(), reverse=True):
         names = (name + f".~{number}~" * bool(number) for number in itertools.count())
         for path in paths:

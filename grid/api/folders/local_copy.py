@@ -6,7 +6,7 @@ call. A name is a path relative to the root of the copy.
 
 The copy may hold a million files, so the time to find the changes must depend on the number of
 changes and not on the size of the folder. Only the names that the kernel has reported are examined.
-A new folder has no watch yet, so it is scanned once and watched from then on. The whole copy is
+A new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
 scanned only if events were missed.
 """
 
@@ -57,7 +57,9 @@ class LocalCopy:
         opens.forget()
         self.since_task, self.since_call = {}, {}
         self.since_ns = changes.now_ns()
-        """The time of the last `settle`. A file written since then has no earlier timestamp."""
+        """The time of the last `settle`. Any file that is written afterwards gets at least this
+        timestamp.
+        """
         self.arrivals = changes.Arrivals(self.root)
 
     def poll(self) -> None:
@@ -105,8 +107,9 @@ class LocalCopy:
         now: dict[str, State] = {}
         scanned: set[str] = set()
         for name in sorted(events):
-            # Skip names inside a folder that was just scanned. If a link has replaced that folder,
-            # their paths lead to unrelated files.
+            # Skip names inside a folder that was just scanned. Examining them could be wrong,
+            # because a link may have replaced the folder, and their paths would then lead to
+            # unrelated files.
             if os.path.basename(name) == changes.CACHE_FOLDER or (
                 scanned and _lies_in(name, scanned)
             ):
@@ -123,7 +126,8 @@ class LocalCopy:
     def _scan(self, below: str) -> dict[str, State]:
         """Scan a folder recursively, and watch every folder in it.
 
-        Each watch is set before the folder is listed, so that no new file is missed by both.
+        Each watch is set before the folder is listed, so that a new file shows up in the listing,
+        in an event, or in both.
         """
         return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]))
 
@@ -162,7 +166,11 @@ def replaces_folder(old: State, state: State) -> bool:
 
 
 def _add(events: Events, later: Events) -> None:
-    """Merge `later` into `events`. Only a name's first events can set its READ_FIRST flag."""
+    """Merge `later` into `events`.
+
+    READ_FIRST means that a file's first event was a read, so the flag is ignored for a name that
+    already has events.
+    """
     for name, kinds in later.items():
         events[name] = events[name] | kinds & ~watcher.READ_FIRST if name in events else kinds
 

@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 FOLDERS_MAX: Final = 5
 """The most warnings that one process reports. Further ones would tell the user nothing new."""
 REMOVED_MAX: Final = 10_000
-"""The most removed paths that a process remembers. They only serve to suppress a needless hint."""
+"""The most removed paths that a process remembers. Forgetting one is harmless: at worst, an error
+about that path gets a needless hint that the sandbox hides it.
+"""
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
@@ -56,7 +58,9 @@ class Outside:
     def begin(self, setup: wire.Setup, private: Private | None, journal: Journal | None) -> None:
         """Start tracking in a process of a job.
 
-        `private` is None outside a sandbox. `journal` is given only to a worker in a sandbox.
+        `private` describes the sandbox's private folders, and is None outside a sandbox. `journal`
+        records the changes that tasks make in those folders, and is given only to a worker in a
+        sandbox.
         """
         self._setup, self._private, self._journal = setup, private, journal
 
@@ -82,9 +86,11 @@ class Outside:
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """Mark an absolute path as the running task's, so that other workers don't send it.
+        """Mark the file at an absolute path as belonging to the running task, so that other workers
+        don't send it.
 
-        Return True if it was marked, which requires a worker and a path in a private folder.
+        Return True if the file was marked. That happens only in a worker, and only for a path in a
+        private folder.
         """
         if self._private is None or self._journal is None or not self._private.name(path):
             return False
@@ -103,9 +109,10 @@ class Outside:
             self._journal.use_folder(path)
 
     def claim(self, path: str) -> None:
-        """Record that the job's own code has named this absolute path.
+        """Record that the job's own code has used this absolute path.
 
-        Hidden folders in the path then count as the job's, so their files are returned.
+        Files under hidden names, such as ~/.cache, are normally not returned. The hidden names in
+        this path count as the job's own from now on, so the files under them are returned.
         """
         for folder in self._private.claim(path) if self._private is not None else ():
             if self._journal is not None:
@@ -138,15 +145,18 @@ class Outside:
             self._journal.skip()
 
     def take(self) -> list[Change]:
-        """Return the warnings and private files to attach to a task's result.
+        """Return the warnings, and the files from private folders, to attach to a task's result.
 
-        Private files are found from the events that the last poll of the job's folder has read.
+        The files are found through inotify events, which are read together with those of the job's
+        folder. The caller must therefore have polled the job's folder first.
         """
         new, self.new = self.new, []
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return True if tasks left a file at or below this path that only other machines have."""
+        """Return True if a task has left a file at or below this path on another machine, and this
+        machine lacks the file.
+        """
         if (
             self._leftovers is None
             or self._private is None
@@ -171,8 +181,8 @@ class Outside:
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
     def own(self) -> dict[str, str]:
-        """Return the path of each file in this process's sandbox that is to be delivered, by
-        name.
+        """Map the name of each file in this process's sandbox that is to be delivered to the file's
+        path.
         """
         private, leftovers = self._private, self._leftovers
         own = (
@@ -212,7 +222,7 @@ class Outside:
             # A session of `grid.connect` may last for days, so say when the files will appear.
             if self._setup is None and has_file:
                 self.warn(
-                    f"what tasks leave in their sandbox's /tmp or ~ is put into {FOLDER}/ "
+                    f"files that tasks leave in their sandbox's /tmp or ~ are put into {FOLDER}/ "
                     "when the connection closes"
                 )
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
@@ -254,7 +264,7 @@ def line(place: Change) -> str:
         return f"grid: {place.name}"
     return (
         f"grid: what tasks wrote to {place.name} stays on {place.data}: "
-        "only relative paths come home"
+        "only files with relative paths are returned"
     )
 
 

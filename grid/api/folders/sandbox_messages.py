@@ -2,7 +2,8 @@
 
 This code runs in the job's own processes and enforces nothing. A sandbox hides most of the
 machine's files in two ways. A private folder, such as /tmp or the home, is replaced with one that
-starts empty. A facade is a folder that contains only the paths leading to shared folders. To a
+starts empty. A facade is a folder that shows none of its real contents, except for the paths that
+lead to visible folders, such as those that the machine's owner has shared with `--share`. To a
 script, hidden files simply seem not to exist, so this module follows these rules:
 
 - An error that the sandbox may have caused gets a note, which says what to type to fix it.
@@ -43,7 +44,8 @@ _WRITING: Final = r"(?i)cannot save|for writing|(cannot|unable to) create"
 _NAMELESS: Final = "unable to open database file|no such table"
 """A pattern for SQLite's errors about a missing database, which don't name the file.
 
-"no such table" is included because SQLite creates an empty database wherever it can.
+If SQLite can't see a database file, it creates an empty one where it can. The first error is then
+"no such table".
 """
 _SEARCHING: Final = "glob", "walk", "select"
 """Parts of the names of functions that silently treat an unlistable folder as empty."""
@@ -51,7 +53,9 @@ _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
 _ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
 """The standard modules whose lookups are attributed to the code that called them."""
 ITEMS_MAX: Final = 32
-"""The number of items of a list argument that are searched for paths. Longer lists are data."""
+"""The number of items of a list argument that are searched for paths. A longer list probably holds
+data rather than paths.
+"""
 
 
 def hides(path: str, sandbox: wire.SandboxInfo) -> bool:
@@ -93,7 +97,8 @@ def hidden_path_message(
             "use a relative path"
         )
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
-    # Suggest sharing only the file if its folder is the whole home or /tmp.
+    # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
+    # because the whole folder would expose too much.
     is_alone = setup.sandbox is not None and os.path.dirname(path) in setup.sandbox.private
     share = os.path.dirname(path) if is_file and not is_alone else path
     what = share if by_folder else path
@@ -105,10 +110,10 @@ def hidden_path_message(
 
 def read_only(path: str, setup: wire.Setup) -> str:
     """Return the message for a path that is read-only in the sandbox."""
-    how = "write to a relative path, which comes home"
+    how = "write to a relative path, so that the file is returned"
     if not os.path.isabs(path) or path.startswith(os.path.dirname(setup.spool)):
         return (
-            f"the sandbox keeps inputs and the machine's files read-only: {how}, under a new name"
+            f"the sandbox keeps inputs and the machine's files read-only: {how}, and use a new name"
         )
     folder = os.path.dirname(path).rstrip("/") or path
     return (
@@ -183,9 +188,10 @@ def is_job_code(frame: FrameType, setup: wire.Setup) -> bool:
 
 
 def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
-    """Return the frame of the library function that the job called on the way to `call`.
+    """Return the frame of the outermost library function between the job's code and `call`.
 
-    Return None if the job made `call` directly, or if none of its code is on this thread's stack.
+    Return None if the job made `call` directly, or if none of the job's code is on this thread's
+    stack.
     """
     entry = None
     for frame in call.callers():
@@ -238,7 +244,8 @@ class Lookups:
             raise GridError(hidden_path_message(path, self._setup)) from None
         if not hides(path, self._sandbox):
             return
-        # Only warn, because the job may be looking for files that it has written there.
+        # A private folder gets only a warning, because the job may be looking for files that it has
+        # written there itself.
         if path in self._sandbox.private:
             outside_writes.current.warn(hidden_path_message(path, self._setup))
         elif os.access(path, os.F_OK) or any(

@@ -32,7 +32,7 @@ _names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
 _contents: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
-"""The key (a hash of the pickle) of the version that each loaded class currently has."""
+"""For each loaded class, the key (a hash) of the pickle from which its attributes were last set."""
 
 
 def set_namespace(namespace: str) -> None:
@@ -131,7 +131,9 @@ def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any
 def settle_class(class_: type, state: Any) -> None:
     """Set the attributes of a class from its pickled state, even if the class was loaded before.
 
-    A class is left unchanged if this process defined it, or if `main_module.keeps` protects it.
+    A class is left unchanged if this process defined it. It is also left unchanged if the state is
+    only a second copy, which comes with the script's remaining globals when they are loaded later
+    (see `main_module.keeps`).
     """
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)
@@ -141,6 +143,7 @@ def settle_class(class_: type, state: Any) -> None:
         if "reduce" in state[1]:
             copyreg.pickle(class_, state[1]["reduce"])
         members: Any = class_
-        # The members of an enum were created without calling their `__init__`.
+        # The members of an enum were created without calling their `__init__`, so their attributes
+        # must be restored here.
         for name, attributes in state[1].get("members", {}).items():
             members[name].__dict__.update(attributes)

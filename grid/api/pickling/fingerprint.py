@@ -20,8 +20,8 @@ import cloudpickle
 GROWTH_MAX: Final = 8
 """The size at which an attempt to pickle is abandoned, as a multiple of the stored pickle's size.
 
-The limit is needed because a pickler without a memo writes a shared object once for each reference
-to it. In the worst case the output grows exponentially.
+`_PlainDataPickler` doesn't remember the objects that it has written, so it writes a shared object
+once for each reference to it. Without a limit, its output could grow exponentially.
 """
 
 
@@ -29,8 +29,8 @@ def fingerprint(value: Any, stored: memoryview) -> int | None:
     """Return a checksum of `value`, or None if the value can't be pickled within the size limit.
 
     `stored` is the read-only memory from which the value was loaded. An array that still points
-    into this memory can't have changed. Only its position and size enter the checksum, so its pages
-    are never read.
+    into this memory can't have changed. Only the array's position and size enter the checksum, so
+    its data is never read.
     """
     for kind in (_PlainDataPickler, _ObjectPickler):
         checksum = _Checksum(stored)
@@ -88,8 +88,8 @@ class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, types.FunctionType):
-            # The cells are given as list items, which are pickled after the list is in the memo.
-            # That ends the recursion for a function that refers to itself.
+            # A function may refer to itself through its closure. Pickle registers a list before it
+            # pickles the items, so giving the closure as a list item avoids endless recursion.
             return list, (), None, iter([id(obj), obj.__closure__])
         if isinstance(obj, type) and obj is not list:
             return id, (id(obj),)

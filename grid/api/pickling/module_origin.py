@@ -1,4 +1,4 @@
-"""Tells the user's own modules from those of installed packages and of Python itself.
+"""Distinguishes the user's own modules from those of installed packages and of Python itself.
 
 The user's own modules lie beside the script or on PYTHONPATH. The difference matters because these
 modules are sent with a job and count as part of the script, while other modules count as libraries.

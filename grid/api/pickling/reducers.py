@@ -62,7 +62,8 @@ def _make_cache(function: Callable[..., Any], maxsize: int | None, typed: bool) 
 
 
 def _reduce_cached_property(value: Any) -> Reduced:
-    # Up to Python 3.11, a cached_property holds a lock, which its constructor creates again.
+    # Up to Python 3.11, a cached_property holds a lock. We leave the lock out, because the
+    # constructor creates a new one.
     return (
         type(value),
         (value.func,),
@@ -181,8 +182,8 @@ def _reduce_method(method: types.MethodType) -> Reduced:
 
 def _reduce_condition(condition: Any) -> Reduced:
     raise TypeError(
-        "cannot pickle what threads wait at, as queues, events and futures: "
-        "another process can't wake them"
+        "cannot pickle objects that threads wait on, such as queues, events and futures: "
+        "another process can't wake the waiting threads"
     )
 
 
@@ -194,8 +195,8 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
 
 
 NAMELESS_TYPES = {type(kind): kind for kind in (ctypes.Structure, ctypes.Union)}
-"""The metaclasses that can't be imported by name, each with a class that it created. Such a
-metaclass is pickled as the call `type(that_class)`.
+"""Maps each metaclass that can't be imported by name to one class that has this metaclass. The
+metaclass is pickled as a call of `type` on that class.
 """
 
 
@@ -233,7 +234,8 @@ def _reduce_environment(variables: Any) -> Reduced:
     If it were pickled by value, `from os import environ` in a notebook would send all secrets of
     the user's shell to other machines.
     """
-    # A copy that the script made is ordinary data.
+    # If the script has copied the environment object, the copy is ordinary data and is sent by
+    # value.
     if variables is not os.environ and variables is not os.environb:
         return dict, (dict(variables),)
     return _environment, (variables is os.environb,)
@@ -248,7 +250,7 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
     if len(match.string) > MATCHED_MAX:
         raise TypeError(
             f"cannot pickle a match in a text of {len(match.string)} characters: "
-            "take the groups that you need"
+            "take the groups that you need, and pass those instead"
         )
     for start, end in ((match.pos, match.endpos), (match.start(), match.endpos), match.span()):
         for how in ("search", "match", "fullmatch"):
@@ -259,7 +261,9 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
                 and found.lastindex == match.lastindex
             ):
                 return getattr(match.re, how), (match.string, start, end)
-    raise TypeError("cannot pickle this re.Match: take the groups that you need")
+    raise TypeError(
+        "cannot pickle this re.Match: take the groups that you need, and pass those instead"
+    )
 
 
 class DirEntry:
@@ -315,11 +319,11 @@ def _cursor(names: tuple[str, ...]) -> Any:
 
 
 def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduced:
-    """Reduce a named global of the script to a call that creates it, using the reducer in `table`
-    if there is one.
+    """Reduce the value of one of the script's globals to a call that creates it.
 
-    An object that would pickle itself by name is rebuilt from its class and attributes instead,
-    because the receiver does not have that name yet.
+    The reducer in `table` is used if there is one. Some objects pickle themselves as the name of
+    their global. The receiver does not have that global yet, so such an object is rebuilt from its
+    class and attributes instead.
     """
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)
@@ -343,10 +347,10 @@ def is_bare(value: Any) -> bool:
 
 
 def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
-    """Reduce a module's sentinel or singleton to its name, because a copy could not replace it.
-    Return None for any other value.
+    """Reduce a module's sentinel or singleton to its name. Return None for any other value.
 
-    `classes` is a function that returns the classes whose code an object's pickle would include.
+    Such an object must keep its identity, so a copy would not work. `classes` is a function that
+    returns the classes whose code an object's pickle would include.
     """
     return reduce_constant(value) or _reduce_singleton(value, classes)
 

@@ -56,8 +56,8 @@ EXCEPTION_BYTES_MAX = 1 << 20
 can't be reduced to this size, the caller receives only its text.
 """
 READ_BYTES_MIN = 64 << 10
-"""The number of bytes that a task must read from a blob (a stored file) before the blob's location
-influences where the task runs.
+"""The smallest read of a blob (a stored file) that is reported to the scheduler, so that the task
+can run on a machine that has the blob.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
@@ -84,8 +84,8 @@ class SegmentWriter:
         self.kind = kind
         self.count = 0
         self.size = 0
-        """The approximate number of bytes collected so far. Numbers that `add` has queued count
-        only after `flush`.
+        """The approximate number of bytes collected so far. Numbers that `add` has put aside to be
+        pickled together are counted only after `flush`.
         """
         self.reads: list[Read] = []
         """The large reads of blobs (stored files) that the items will cause, each with the position
@@ -265,7 +265,7 @@ def _read_tables(
     try:
         magic, kind, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)
         if magic != MAGIC:
-            raise SegmentError(f"these bytes are no segment: they begin with {magic!r}")
+            raise SegmentError(f"these bytes are not a segment: they begin with {magic!r}")
         tables = HEAD.size + CHUNK.size * chunks
         start = tables + BUFFER.size * buffers
         rows = list(CHUNK.iter_unpack(view[HEAD.size : tables]))
@@ -278,7 +278,7 @@ def _read_tables(
             else []
         )
     except struct.error as error:
-        raise SegmentError(f"these {len(view)} bytes are no segment: {error}") from error
+        raise SegmentError(f"these {len(view)} bytes are not a segment: {error}") from error
     return kind, flags, rows, out_of_band, start, classes_length
 
 
@@ -341,7 +341,7 @@ def _load_chunks(
             elif index < lo or (hi is not None and after > hi):
                 items.extend(value[max(lo - index, 0) : None if hi is None else hi - index])
             else:
-                # With `+=`, a numpy array would perform an addition instead.
+                # We avoid `+=`, which would perform an addition if `value` were a numpy array.
                 items.extend(value)
         start += length
         area += buffers
@@ -425,8 +425,8 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
 
     The exception must fit into EXCEPTION_BYTES_MAX and must load again as the same type. If it does
     not, two more attempts replace its unpicklable and large attributes with placeholders. If those
-    fail too, the segment holds None instead of the exception. If there are no file changes either,
-    the result is b"".
+    attempts fail too, the segment holds None instead of the exception. If there is neither a usable
+    exception nor a file change, the result is b"".
     """
     for part_bytes in (None, EXCEPTION_BYTES_MAX // 16, 0) if error is not None else ():
         limit.part_bytes = part_bytes

@@ -46,7 +46,8 @@ def explain(function: Any, error: Exception) -> str:
             break
         text, part = found
         seen.add(id(part))
-        # The user knows the queue or event that owns a Condition, so the message names the owner.
+        # A Condition is usually an internal part of a queue or an event. Stop here, so that the
+        # message names the object that the user knows.
         if type(part) is threading.Condition and place:
             break
         if place and isinstance(value, types.FunctionType | type):
@@ -62,7 +63,7 @@ def explain(function: Any, error: Exception) -> str:
         else f"{kind.__module__}.{kind.__qualname__}"
     )
     return (
-        f"{words}{place}, a {name}, which can't be pickled ({error}): make it in the task instead"
+        f"{words}{place}, a {name}, which can't be pickled ({error}): create it in the task instead"
     )
 
 
@@ -90,7 +91,7 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
                     part,
                 )
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            yield f"{name} of the function around it", cloudpickle._get_cell_contents(cell)
+            yield f"{name} from the enclosing function", cloudpickle._get_cell_contents(cell)
         for part in value.__defaults__ or ():
             yield "the default of an argument", part
         for name, part in {**(value.__kwdefaults__ or {}), **vars(value)}.items():

@@ -58,8 +58,8 @@ class _State(threading.local):
 
 _state = _State()
 holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""The live objects in this process that refer to a stored blob, by their `id`. A checkpoint does
-not delete the blobs of these objects.
+"""The live objects in this process that refer to a stored blob, by their `id`. When the script
+saves a checkpoint, the blobs of these objects are kept, because the script may still use them.
 """
 
 
@@ -181,8 +181,9 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
         item = _pickle_by_value(value, table, keep_in_band, buffers)
         if item.classes:
             return item
-        # This value uses no class from the table, so the plain pickler may be able to handle it. We
-        # must try that, or the bytes would depend on the previous value.
+        # cloudpickle was tried first only because the previous value needed it. This value uses
+        # none of the script's classes, so we must try the plain pickler too. Otherwise the bytes
+        # would depend on the previous value.
         table.prefers_cloudpickle = False
         buffers.clear()
         refs.clear()
@@ -204,7 +205,8 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
                 out = io.BytesIO()
                 pickler = _PlainPickler(out, 5, buffer_callback=keep_in_band)
                 pickler.dump(value)
-                # The opcode's byte also occurs in plain data, for example as the number 147.
+                # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so
+                # record whether the pickler really saw an instance.
                 table.saw_instances = pickler.saw_instances
                 data = out.getvalue()
             if _MAIN not in data:
@@ -233,8 +235,9 @@ def _pickle_by_value(
     except Exception:
         if not pickler.exceptions or limit.part_bytes is not None:
             raise
-        # The cause may be an attribute of an exception. Try again with a limit, which replaces such
-        # attributes with placeholders.
+        # The value contains an exception, and one of the exception's attributes may be unpicklable.
+        # Setting any size limit makes the pickler replace such attributes with placeholders, so try
+        # again with a limit.
         limit.part_bytes = sys.maxsize
         try:
             buffers.clear()

@@ -75,11 +75,12 @@ def identify(data: bytes, states: States) -> bytes:
     """Return a 32-byte hash that identifies a function in every run of the script.
 
     `data` is the function's pickle, wrapped with `states`. If there are no states, this returns
-    b"", which means that the peer should hash `data` itself.
+    b"", which tells the grid's daemon to hash `data` itself.
 
-    The script's globals may hold values that differ between runs, such as a start time. For the
-    definitions that the function doesn't use, the hash therefore covers only the code. If the
-    function looks up names dynamically, it could use any definition, so the hash covers them all.
+    The states include the script's globals, which may hold values that differ between runs, such as
+    a start time. For the globals that the function doesn't use, the hash therefore covers only code
+    and no data. A function that looks up names at run time could use any global, so its hash covers
+    all of them in full.
     """
     if not states:
         return b""

@@ -1,8 +1,8 @@
 """`Session`, the object through which one process makes calls on the grid.
 
 A driver (the process that runs a job's script) has one session. So does each worker, because tasks
-may make calls too. The session owns the channel, which is the socket to the grid's daemon on this
-machine, the peer. It passes each incoming message to the pending request or the stage that it
+may make calls too. The grid's daemon on this machine is called the peer, and the socket to it is
+called the channel. The session passes each incoming message to the request or stage that it
 belongs to. A stage holds the calls of one `map`, or the submitted calls of one function.
 `grid.api.channel.reading` explains which thread does what.
 
@@ -61,7 +61,9 @@ class Session:
     """
 
     in_process: Any = None
-    """The session itself if it runs tasks in this process (see `in_process.py`), and else None."""
+    """The session itself if it runs tasks in this process (see `in_process.py`), or None
+    otherwise.
+    """
     open_functions: Any = None
     """The stages that accept further submitted calls (`grid.api.calls.OpenFunctions`)."""
     loop: Any = None
@@ -101,7 +103,8 @@ class Session:
             self.shared_memory.closed.set,
         ]
         if not self.worker:
-            # Start the threads early, because Python 3.12 starts none after the script's last line.
+            # Start the threads early, because Python 3.12 refuses to start a thread once the
+            # script's last line has run, and calls may still be pending then.
             self.start_threads()
 
     # ---- threads ---------------------------------------------------------------------------------
@@ -145,9 +148,7 @@ class Session:
         return found
 
     def poll(self, done: Ready) -> bool:
-        """Handle the messages that have already arrived, and return whether `done()` is then
-        true.
-        """
+        """Handle the messages that have already arrived, and then return the result of `done()`."""
         with self.callbacks.stalled() if self.callbacks.is_current else contextlib.nullcontext():
             return self.reading.poll(done)
 
@@ -159,8 +160,8 @@ class Session:
         callbacks = self.callbacks
         callbacks.run_without_thread()
         if not callbacks.is_current:
-            # The reader settles and queues a future under this lock, so the count includes every
-            # future that is done.
+            # The reader thread marks a future as done and queues its callbacks under this lock, so
+            # the count includes every future that is done.
             with callbacks.changed:
                 queued = callbacks.queued
             self.wait(callbacks.changed, lambda: callbacks.ended >= queued)
@@ -186,7 +187,9 @@ class Session:
     # ---- what arrives ----------------------------------------------------------------------------
 
     def _take(self, message: Any, body: Any) -> None:
-        """Pass one message from the peer to its recipient. This runs in the reader."""
+        """Pass one message from the peer to its recipient. This runs in the thread that reads the
+        channel.
+        """
         kind = type(message)
         stage = self.stages.by_number.get(message.stage) if kind in _STAGE_MESSAGES else None
         if kind is wire.Result or kind is wire.Failure:
@@ -299,12 +302,13 @@ class Session:
         self.stages.cancel(reason)
 
     def finish_task(self, failed: bool) -> None:
-        """Wait for the calls that a finished task has left behind, or cancel them if it `failed`.
+        """Wait for the calls that a finished task has made and that are still running.
 
-        This resets `nested` for the next task.
+        If `failed` is true, the task has failed, and its calls are cancelled instead. This method
+        resets `nested` for the next task.
         """
         if failed:
-            self.cancel_all("the task that made it failed")
+            self.cancel_all("the task that made the call failed")
         self.finish()
         self.nested = False
         assert self.slot is not None

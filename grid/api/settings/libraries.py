@@ -85,7 +85,8 @@ HEADLESS_BACKENDS: Final = ("agg", "cairo", "pdf", "pgf", "ps", "svg", "template
 def _read_matplotlib(library: Any) -> tuple[Options, Options]:
     """Return matplotlib's current options and their defaults.
 
-    A worker may have no display, so the backend is included only if it is known to need none.
+    A worker may have no display, so the backend option is included only if that backend works
+    without a display.
     """
     now = dict(dict.items(library.rcParams))
     if str(now["backend"]).lower() not in HEADLESS_BACKENDS:
@@ -142,8 +143,9 @@ LIBRARIES: dict[str, Setting] = {
     ),
 }
 PRIVATE_SETTERS: Final = {"matplotlib": "matplotlib's options", "pandas": "pandas' options"}
-"""Maps a library to its setting if the setters that we patch are private functions.
+"""The libraries whose changes we detect by patching private functions, each with its key in
+`LIBRARIES`.
 
-Another version of the library may lack those functions, so the setting is also read whenever a
-function is sent.
+Another version of the library may lack those functions, so these settings are also read whenever a
+function is sent to the workers.
 """

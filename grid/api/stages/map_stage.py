@@ -1,8 +1,8 @@
 """`MapStage`, which sends the items of one `grid.map` to the peer and yields the results.
 
-The peer is the grid's daemon on this machine. Three threads may use a stage at once. The feeder
-(`feed.py`) adds items. The session's reader thread stores results as they arrive. The caller
-iterates over `results()`, which unpickles them.
+The peer is the grid's daemon on this machine, and a stage is the set of tasks of one `map`. Three
+threads may use a stage at once. The feeder thread (`feed.py`) adds items. The session's reader
+thread stores results as they arrive. The caller iterates over `results()`, which unpickles them.
 
 Items are pickled into segments, each of which holds the arguments of consecutive tasks, and
 segments are sent in messages called pages. In a replay, where the script is run again after a
@@ -38,12 +38,13 @@ from grid.ipc import segment_format, wire
 SEGMENT_TASKS_MAX = 16_384
 """The largest number of tasks in a segment. It matters when arguments take very few bytes."""
 STALL_S = 0.1
-"""The time without new items after which a replay sends an incomplete segment. The input may be
-waiting for that segment's results.
+"""The time without new items after which a replay sends an incomplete segment. Waiting longer could
+deadlock, because the input iterator may itself be waiting for that segment's results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
-"""The types of results that may stay in memory until their whole segment has been read. Results of
-other types are released one by one, so that they are freed when the caller drops them.
+"""Results of these types may stay in memory until their whole segment has been read. The stage
+drops its reference to any other result as it yields the result, so that the result is freed as soon
+as the caller is done with it.
 """
 PAGE_BYTES = 512 << 10
 """The size at which a page of small segments is sent. It is well below `wire.INLINE_BYTES_MAX`, so
@@ -106,8 +107,8 @@ class MapStage(Stage):
         self.delivered = 0
         """The number of results that the caller has taken."""
         self.run: list[Any] = []
-        """The numbers that the feeder has taken from the iterator and `take_run` has yet to
-        pickle.
+        """The items that the feeder has taken from the iterator but that are not pickled yet. Only
+        numbers are buffered here, and `take_run` pickles them together.
         """
         self._return_exceptions = return_exceptions
         self._absorbing = False
@@ -129,7 +130,9 @@ class MapStage(Stage):
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
         self._seen = (-1, 0.0)
-        """The number of tasks at the last flush of a replay, and the time when it last changed."""
+        """The number of tasks at the last flush of a replay, and the time when that number last
+        changed.
+        """
         if session.callers is not None:
             session.callers.note(self.number)
         session.flusher.start()
@@ -154,7 +157,8 @@ class MapStage(Stage):
             self.sent += 1
             if not cuts:
                 full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
-            # Cut where the earlier run did, or sooner if the segment grows too large.
+            # In a replay, end the segment where the earlier run did, or sooner if it grows too
+            # large.
             else:
                 full = writer.count >= cuts[0] or writer.size >= min(
                     2 * SEGMENT_BYTES, before + SEGMENT_BYTES
@@ -165,8 +169,8 @@ class MapStage(Stage):
 
     @property
     def recorded(self) -> int:
-        """The number of tasks that the current segment needs to match an earlier run. 0 if
-        unknown.
+        """The number of tasks that must still be added to the current segment to match the earlier
+        run. It is 0 if there is no record of such a run.
         """
         with self._lock:
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
@@ -210,8 +214,8 @@ class MapStage(Stage):
     def send_soon(self) -> None:
         """Send the page if it is large or overdue.
 
-        A page is also sent if it refers to the memory of the caller's objects, such as large
-        arrays, because the caller may change them.
+        A page may share memory with the caller's objects, such as large arrays. Such a page is sent
+        at once, before the caller can change those objects.
         """
         with self._lock:
             if self.over or not (self._segments or self._writer.count):
@@ -306,7 +310,9 @@ class MapStage(Stage):
         self.session.stages.remove(self)
 
     def closed(self, error: BaseException | None) -> None:
-        """Send the final page, because the input has ended. `error` is its exception, if any."""
+        """Send the final page, because the input has ended. `error` is the exception that the input
+        raised, if any.
+        """
         with self._lock:
             if self.over:
                 return
@@ -352,7 +358,7 @@ class MapStage(Stage):
                     if self._return_exceptions and isinstance(error, Exception):
                         yield (error,)
                         continue
-                    self.cancel("an error was raised and the rest is not wanted")
+                    self.cancel("an error was raised, so the remaining results are not wanted")
                     # The error is raised when `Results` iterates over this batch, so the traceback
                     # doesn't include this generator.
                     yield map(exceptions.throw, (exceptions.adopt(error),))
@@ -379,12 +385,13 @@ class MapStage(Stage):
             self.session.flusher.soon(self)
             raise
         except BaseException:
-            self.cancel("an error was raised and the rest is not wanted")
+            self.cancel("an error was raised, so the remaining results are not wanted")
             raise
 
     def _take(self, deadline: float | None) -> Arrived | None:
         """Wait for the next batch of results and return it. Return None if there are no more."""
-        # The peer sends the results in the order in which the caller should get them.
+        # No sorting is needed, because the peer sends the results in the order in which the caller
+        # should get them.
         ready = self._ready
         if not ready:
             left_s = None if deadline is None else deadline - time.monotonic()
@@ -416,8 +423,9 @@ class MapStage(Stage):
             task_output.show(key)
 
     def _arrive_files(self, arrived: Arrived) -> list[changes.Key]:
-        """Write the files of the tasks in `arrived`. Return the keys of tasks with files or
-        text.
+        """Write the files of the tasks in `arrived`.
+
+        Return the key (call number, task index) of each task that has files or printed text.
         """
         if self._files_arrived:
             return []

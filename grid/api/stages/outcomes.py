@@ -33,7 +33,7 @@ class Outcome:
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
         self.lock = threading.RLock()
-        """The lock that callers of `load` and `release` hold, so that nothing is unpickled
+        """Callers of `load` and `release` must hold this lock, so that nothing is unpickled
         twice.
         """
         self.failed = error is not None
@@ -70,8 +70,9 @@ class Failure(Outcome):
 
 
 class Values(Outcome):
-    """The results of the tasks [lo, hi). They follow the first `skip` values in the segment
-    `data`.
+    """The results of the tasks [lo, hi).
+
+    `data` is a segment whose first `skip` values belong to other tasks.
     """
 
     def __init__(self, data: wire.Buffer, skip: int, lo: int, hi: int) -> None:
@@ -92,7 +93,8 @@ class Values(Outcome):
                     )
                 )
                 self._data = b""
-            # Load the values one by one instead, so that only the faulty value's future fails.
+            # One of the values can't be unpickled. Load them one by one instead, so that only that
+            # value's future fails.
             except Exception:
                 self._singly = True
         if self._values is not None:

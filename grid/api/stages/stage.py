@@ -11,12 +11,12 @@ means to end it and begin the next. One or more segments are sent in one message
   found by the bytes of their segment, so a map is then cut where the earlier run cut it.
 - The first task is sent at once. Later tasks are buffered for up to `flusher.FLUSH_S`.
 - Results stay pickled until the caller reads them. For flow control, the stage reports how many
-  bytes were read. This credit allows the peer to send as many more.
+  bytes were read. This report is called credit, and lets the peer send that many bytes more.
 
 A stage has two main locks. `_lock` guards sending. A map's items are pickled under it, which runs
-the user's code. It is therefore reentrant, and the thread that reads the peer's messages never
-takes the `_lock` of a map. `changed` guards the received results and is held only briefly. A thread
-that needs both locks takes `_lock` first.
+the user's code. That code may make calls or block. `_lock` is therefore reentrant, and the thread
+that reads the peer's messages never takes the `_lock` of a map. `changed` guards the received
+results and is held only briefly. A thread that needs both locks takes `_lock` first.
 """
 
 from __future__ import annotations
@@ -37,14 +37,18 @@ from grid.api.session.session import Session
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
-"""The largest number of hints in one page that say which stored data a task reads. The limit keeps
-them under half a megabyte. Tasks without a hint may be placed on any machine.
+"""The most read hints in one page, which keeps the hints under half a megabyte.
+
+A read hint says which stored data a task reads, so that the task can run near that data. Tasks
+without a hint may be placed on any machine.
 """
 SEGMENT_BYTES = 64 << 10
-"""The size at which a segment is cut. Other peers can only fetch whole segments."""
+"""The size at which a segment is cut. It is small because another machine must fetch a whole
+segment to run any of its tasks.
+"""
 CREDIT_BYTES = 128 << 10
 """The number of result bytes that are read before credit is sent. The peer sends several times this
-amount in advance.
+amount without waiting for credit, so the delay doesn't stall it.
 """
 
 
@@ -92,11 +96,12 @@ class Stage(open_stages.Stage):
         self._flushed_at = 0.0
         self._settled = 0
         self._credit = 0
-        # Credit has its own lock. With `_lock`, every result would delay a thread that submits.
+        # Credit has its own lock. If it used `_lock`, reading each result would delay any thread
+        # that is submitting calls.
         self._credit_lock = RLock()
         self._cuts: deque[int] = deque()
-        """The number of tasks that each upcoming segment of a replay needs to match the earlier
-        run. It is empty if there is no record.
+        """In a replay, the number of tasks that each upcoming segment must have to match the
+        earlier run. It is empty if no earlier run was recorded.
         """
         self.number = session.open_stage(self, fn, name, ordered, options, kind)
 
@@ -152,7 +157,7 @@ class Stage(open_stages.Stage):
             shared = bool(path)
             try:
                 path = path or self.session.requests.spool(parts)
-            # Pages must be consecutive, so the stage can't continue without this one.
+            # Pages must be consecutive, so the stage fails if this page can't be written.
             except GridError as error:
                 self.fail(error)
                 self.session.stages.remove(self)

@@ -34,10 +34,12 @@ Otherwise a shuffle would create a blob for every pair of a writer and a reader.
 
 
 class Written(list[tuple[int, str, int]]):
-    """The blobs of one writer, each as (the last reader with a share in it, name, size).
+    """The blobs of one writer. Each entry holds the number of the last reader that has a share in
+    the blob, and the blob's name and size.
 
-    These are plain tuples, because every `grid.Ref` in a reader's arguments would be fetched for
-    it, and a reader needs only one blob of each writer.
+    A reader gets the lists of all writers as its argument, but needs only one blob from each list.
+    The entries are therefore plain tuples. If they were `grid.Ref`s, all blobs would be fetched for
+    every reader.
     """
 
 
@@ -119,8 +121,8 @@ def _read_bag(
 FOLDERS = frozenset({"dask.dataframe.shuffle.maybe_buffered_partd", "partd.encode.Encode"})
 """The names of the callables with which Dask creates the partd.
 
-Their nodes are replaced by None. A shuffle step that `STEPS` doesn't list then fails, instead of
-silently losing rows.
+Their nodes in the task graph are replaced by None. If Dask uses a shuffle step that `STEPS` doesn't
+list, that step then fails for lack of a partd, instead of silently losing rows.
 """
 STEPS: dict[str, Callable[..., Any]] = {
     "dask.dataframe.dask_expr._shuffle.DiskShuffle._shuffle_group": _write,
@@ -130,4 +132,6 @@ STEPS: dict[str, Callable[..., Any]] = {
     "dask.bag.chunk.barrier": _bag_barrier,
     "dask.bag.core.collect": _read_bag,
 }
-"""Our replacement for each of Dask's shuffle functions. It gets the original as first argument."""
+"""Our replacement for each of Dask's shuffle functions. A replacement receives Dask's original
+function as its first argument.
+"""

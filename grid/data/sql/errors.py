@@ -101,7 +101,9 @@ def explained(error: BaseException, text: str) -> SqlError:
         )
     if found := re.search(r"Unsupported JOIN operator (Semi|Anti)", said):
         return at_word(
-            f"this join needs a side. Write LEFT {found[1].upper()} JOIN", text, found[1]
+            f"this join needs a side, LEFT or RIGHT. Write LEFT {found[1].upper()} JOIN",
+            text,
+            found[1],
         )
     if found := re.match(r"Ambiguous reference to unqualified field (\S+)$", said):
         return at_word(
@@ -132,7 +134,9 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 def is_in_data(error: BaseException) -> bool:
-    """Return whether the data caused `error`, in which case a different plan would fail too."""
+    """Return whether `error` comes from the data, as a division by zero does. Running the query
+    with a different plan would then fail too.
+    """
     return bool(
         re.search(
             r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error",

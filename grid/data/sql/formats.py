@@ -39,7 +39,8 @@ MEASURED_ROWS = 1000
 
 
 def _name(path: str | os.PathLike[str]) -> PurePath:
-    # Use the name if there is one, because asking a stored `grid.File` for its path downloads it.
+    # Prefer the `name` attribute, because asking a stored `grid.File` for its path would download
+    # the file.
     return PurePath(getattr(path, "name", path))
 
 
@@ -56,7 +57,7 @@ def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
 
 @contextlib.contextmanager
 def created(path: str | os.PathLike[str]) -> Iterator[Any]:
-    """Open a local path or a `grid://` URL for binary writing, compressed as its suffix says.
+    """Open a local path or a `grid://` URL for binary writing. The suffix selects the compression.
 
     A `grid://` file is written locally and is uploaded when the block ends without an exception.
     """
@@ -218,10 +219,12 @@ def _texts(column: Any) -> Any:
             )
         )
     texts = column.cast(pa.string())
-    # Arrow writes some decimals with an exponent, as in 0E-10.
+    # Arrow writes some decimals with an exponent, as in 0E-10, so Python formats such a column
+    # instead.
     if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():
         return each("{:f}".format)
-    # Arrow uses an exponent from ten billion upwards, whereas Python keeps the digits for longer.
+    # Arrow writes floats of 1e10 and above with an exponent. Python writes all digits up to 1e16,
+    # so it formats such a column instead.
     if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():
         return each(repr)
     # Append ".0" to whole numbers, so that they are read back as floats.

@@ -21,7 +21,9 @@ import grid
 INLINE_BYTES_MAX = 64 << 10
 """The total size up to which a task's small pieces are returned in its result."""
 PACKED_BYTES_MAX = 1 << 20
-"""The largest piece that goes into the pack. Larger ones would cost too much to copy in and out."""
+"""The largest piece that goes into the pack. A larger piece would take too long to copy into the
+pack and out of it again.
+"""
 PIECE_BYTES = 256 << 20
 """The size at which a new piece starts, so that several tasks can share one large partition."""
 

@@ -32,7 +32,7 @@ Slicing gives a large frame several row groups, which different tasks can read.
 COPIES_KNOWN_MAX = 50_000
 """The number of uploaded files that are remembered, so that later queries don't upload them again.
 
-This many entries take a few megabytes.
+A full cache takes a few megabytes.
 """
 
 
@@ -111,7 +111,7 @@ def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
     README.
 
     If that leaves nothing, return all files. Raises SqlError if the files include a Delta or
-    Iceberg table, whose data files can't simply be read together.
+    Iceberg table, because its data files also contain rows that were deleted or replaced.
     """
     if (
         any(

@@ -53,7 +53,7 @@ class Token(NamedTuple):
         return self.value.lower() if self.kind in ("word", "sign") else ""
 
 
-# Each query is tokenized about a dozen times.
+# The result is cached because each query is tokenized about a dozen times.
 @functools.lru_cache(maxsize=8)
 def tokens(text: str) -> list[Token]:
     """Return the query's tokens, without comments. The list is cached, so don't modify it."""
@@ -73,7 +73,10 @@ def names(text: str) -> set[str]:
 
 
 def summed(text: str) -> set[str]:
-    """Return lower-case words that include every column which is the direct argument of a `sum`."""
+    """Return the lower-case name of every column that is the direct argument of a `sum`.
+
+    The result may contain other words too.
+    """
     words = tokens(text)
     return {
         token.value.lower()
@@ -202,7 +205,7 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
 
 def columns(text: str) -> tuple[str, ...]:
-    """Return lower-case words that include every column which the query reads.
+    """Return the lower-case name of every column that the query reads, along with its other words.
 
     Return an empty tuple if the query may read columns that it doesn't name, as `SELECT *` does.
     """

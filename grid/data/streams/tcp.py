@@ -2,8 +2,8 @@
 
 The connection must outlive any single task, so this source runs in the script's own process.
 
-A socket can't be rewound. If the connection or the script's machine is lost, so are the lines that
-were sent but not yet saved in a checkpoint. The source warns on stderr whenever that may have
+A socket can't be rewound. If the connection breaks or the script's machine fails, lines are lost if
+they were sent but not yet saved in a checkpoint. The source warns on stderr whenever that may have
 happened.
 """
 
@@ -26,16 +26,18 @@ restart.
 
 
 class Socket:
-    """A context manager that provides the function which reads the next batch from a TCP server.
+    """A context manager whose value is a function that reads the next batch of lines from a TCP
+    server.
 
-    The source has one partition, 0. Its position is True once it has connected, which tells a
-    restarted script that it is reconnecting.
+    Other sources have several partitions, and a read position that is saved in checkpoints. This
+    source has only partition 0, and its position is simply True once it has connected. A restarted
+    script can thus tell that it is reconnecting.
     """
 
     def __init__(self, url: str, follow: bool) -> None:
         parts = urlsplit(url)
         if not parts.hostname or not parts.port:
-            raise ValueError(f"{url} is no address: write tcp://HOST:PORT")
+            raise ValueError(f"{url} is not a valid address: write tcp://HOST:PORT")
         self._url = url
         self._address = parts.hostname, parts.port
         self._follow = follow

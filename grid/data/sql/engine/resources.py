@@ -2,8 +2,8 @@
 
 A task's memory limit reaches the worker process as its RLIMIT_DATA. That limit counts address
 space, and DataFusion's allocator and threads reserve far more address space than they use. The
-constant `RESERVED_BYTES` is therefore added to the rlimit. The peer still enforces the limit on the
-memory that is really used.
+constant `RESERVED_BYTES` is therefore added to the rlimit. The grid's daemon separately checks how
+much memory the worker really uses, so the task's limit still holds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ POOL_BYTES_MIN = 16 << 20
 def limit_bytes() -> int:
     """Return this task's memory limit, or 0 if it has none."""
     limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
-    # The remainder is the real limit, whether or not RESERVED_BYTES has been added yet.
+    # RESERVED_BYTES is larger than any real limit, so the remainder is the real limit whether or
+    # not RESERVED_BYTES has been added yet.
     return 0 if limit == resource.RLIM_INFINITY else limit % RESERVED_BYTES
 
 
@@ -33,7 +34,8 @@ def pool_bytes() -> int:
     disk.
     """
     limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
-    # Allow only a third, because DataFusion counts neither batches in flight nor allocator waste.
+    # Allow only a third, because DataFusion's accounting omits the batches that pass between
+    # operators and the allocator's overhead.
     return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)
 
 

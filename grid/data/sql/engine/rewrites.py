@@ -37,7 +37,7 @@ _SET_OPERATORS = ("union", "except", "intersect")
 
 
 def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Collection[str]) -> str:
-    """Return the query `text` with all workarounds applied that need its plan.
+    """Return the query `text` after applying the workarounds that depend on the query's plan.
 
     `frame` is the query's `DataFrame`, and `frame_of` parses another query. `huge` names the
     columns whose sums may not fit into 64 bits. Raises SqlError if the query can't be corrected.
@@ -179,12 +179,14 @@ def _set_comparisons(
 
 
 def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[int]:
-    """Yield the indexes of the tokens at which a condition's null differs in effect from false.
+    """Yield the indexes of the tokens where it matters whether a condition is null or false.
 
-    Those are the tokens under a NOT, and those within brackets whose result is used as a value.
+    Those are the tokens under a NOT, and the tokens within brackets whose result is used as a
+    value.
     """
-    # Each open bracket has two flags. The first says that null differs from false in the whole
-    # bracket. The second says that a NOT has occurred since the last AND or OR.
+    # Each open bracket has two flags. The first says that the difference between null and false
+    # matters throughout the bracket. The second says that a NOT has occurred since the last AND or
+    # OR.
     levels = [(False, False)]
     for at, key in enumerate(keys):
         if any(levels[-1]):
@@ -238,11 +240,12 @@ def _padded_constants(
     """Yield the columns that may be constant below an outer join and are used as keys above it.
 
     The function walks down the logical `plan`. `keys` has the words in all sorts, windows and
-    groups above the current operator. `padded` has those of them for which an outer join that can
-    add nulls lies in between.
+    groups above the current operator. `padded` is the subset of `keys` that an outer join can fill
+    with nulls on the way up from the current operator.
 
-    A column may be constant if it is assigned a literal or compared with one. Even `<` and `>`
-    count, because the files' statistics may leave only one value in the range.
+    A column may be constant if it is assigned a literal or compared with a literal. Even `<` and
+    `>` count, because DataFusion knows each file's minimum and maximum, and may deduce that only
+    one value can match.
     """
     line = plan.display()
     for column, alias in re.findall(r"(\w+) AS (\w+)", line):
@@ -298,7 +301,7 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
     """Yield edits that correct the key columns of outer joins with USING or NATURAL in one SELECT.
 
     DataFusion takes such a key from one side of the join, although that side is null in unmatched
-    rows. The edits use `coalesce(a.key, b.key)` instead. Each of `pairs` is (join type, left
+    rows. The edits use `coalesce(a.key, b.key)` instead. Each item of `pairs` is (join type, left
     column, right column). Raises SqlError for joins that can't be corrected in this way.
     """
     keys, names = [*(token.key for token in select), ""], {token.value for token in select}
@@ -313,7 +316,8 @@ def _using(select: list[Token], pairs: list[tuple[str, ...]]) -> Iterator[Edit]:
     for key, found in joins.items():
         kinds = {kind for kind, *_ in found}
         tables = list(dict.fromkeys(table for _, *both in found for table in both))
-        # For `*`, DataFusion takes the key from the table whose name comes first in sort order.
+        # For `*`, DataFusion takes the key from the table whose name comes first in sort order. A
+        # left join is therefore correct only if that is the left table.
         is_left_first = all(left < right for _, left, right in found)
         if kinds & {"Right", "Full"} or ("Left" in kinds and not is_left_first):
             if "" in tables or (len(found) > 1 and kinds & {"Right", "Full"}):

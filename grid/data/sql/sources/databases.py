@@ -40,8 +40,8 @@ class Column(NamedTuple):
     compared: str = ""
     """The SQL expression for the column in a WHERE clause.
 
-    It is empty if the database compares these values differently from DataFusion, so that it must
-    not filter by them.
+    It is empty if the database compares the column's values differently from DataFusion. Filters on
+    the column must then not be passed to the database.
     """
 
 
@@ -88,7 +88,10 @@ class Described(NamedTuple):
 
 @contextlib.contextmanager
 def _cursor(database: Database) -> Iterator[Any]:
-    """Yield a cursor, and turn the driver's errors into SqlErrors with advice and no password."""
+    """Yield a cursor, and turn the database driver's errors into SqlErrors.
+
+    The new message includes advice where possible, and never includes the password.
+    """
     import pyarrow as pa
     from adbc_driver_manager import Error
 
@@ -103,7 +106,10 @@ def _cursor(database: Database) -> Iterator[Any]:
         if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
         ):
-            how = f". The sandbox hides that: write localhost, or type {how_to_share(socket[1])}"
+            how = (
+                ". The sandbox hides that socket: write localhost as the host, "
+                f"or type {how_to_share(socket[1])}"
+            )
         elif sandbox_info is not None and not sandbox_info.network and "://" in str(database):
             how = (
                 ". The sandbox has no network: use grid submit --network, "

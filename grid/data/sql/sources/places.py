@@ -60,8 +60,8 @@ class Place:
 
     @property
     def is_local(self) -> bool:
-        """True if the database's host is local, such as `localhost`, and so differs on each
-        machine.
+        """True if the database's host is a local address such as `localhost`. Such a URL refers to
+        a different database on each machine.
         """
         host = (
             self.options.get("hostaddr")
@@ -86,7 +86,7 @@ class Place:
 
     @property
     def as_of_ms(self) -> int | None:
-        """The requested time of a lake table, in milliseconds since 1970.
+        """The time as of which a lake table is to be read, in milliseconds since 1970, or None.
 
         A time without a zone is UTC. Raises ValueError if the time is malformed.
         """
@@ -187,7 +187,7 @@ def _postgres(text: str) -> Place:
     try:
         urllib.parse.urlsplit(address)
     except ValueError as error:
-        raise SqlError(f"{address} is no URL: {error}") from None
+        raise SqlError(f"{address} is not a valid URL: {error}") from None
     if not secrets.NAME.fullmatch(options.get("secret", "none")):
         raise SqlError(
             "?secret= takes the name of a secret, not the password. Type: grid secret NAME"
