@@ -31,6 +31,10 @@ MIXINS = (
 EXPECTED = {
     "test_submit_after_interpreter_shutdown": "the grid still takes calls of exit handlers",
 }
+SPEED_DEPENDENT = "test_cancel_futures"
+"""It needs 50 calls to be submitted before 30 of them have slept for 0.1 s, which a busy machine
+doesn't manage. `test_calls.py` checks the same rule with tasks that wait for the test.
+"""
 
 
 def _modules() -> list[types.ModuleType]:
@@ -117,5 +121,6 @@ for mixin in MIXINS:
     for name, reason in EXPECTED.items():
         if hasattr(case, name):
             setattr(case, name, pytest.mark.xfail(reason=reason, strict=True)(getattr(case, name)))
+    setattr(case, SPEED_DEPENDENT, None)
     globals()[case.__name__] = case
 del case
