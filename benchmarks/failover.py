@@ -1,6 +1,7 @@
 """What the death of leaders costs: pauses and repeated work, with real peers killed by SIGKILL.
 
-    python -m benchmarks.failover                   # 30 deaths of leaders, a power failure, a leader asleep for 60 s
+    # 30 deaths of leaders, a power failure, a leader asleep for 60 s:
+    python -m benchmarks.failover
     python -m benchmarks.failover --only deaths --kills 6 --tasks 500
 
 Jobs of 2,000 tasks of 50 ms are submitted detached to five peers on this machine. *Deaths*: at a

@@ -1,7 +1,8 @@
 """Jobs on the networks that people have: four peers of four slots behind emulated links, beside the
 submitter's machine alone.
 
-    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray] [--runs N] [--json FILE]
+    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray] [--runs
+        N] [--json FILE]
 
 Needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2,
 vde-wirefilter), which delay and lose packets also where the kernel can't. Each peer has a network
@@ -42,8 +43,7 @@ MB = 1_000_000
 BYTES = {"both_ways": MB, "file": 100 * MB, "results": 10 * MB}
 
 
-# ---- the links
-# ---------------------------------------------------------------------------------------------------------
+# ---- the links ----
 
 
 class Line(NamedTuple):
@@ -219,8 +219,7 @@ class Network:
         )
 
 
-# ---- the program
-# -------------------------------------------------------------------------------------------------------
+# ---- the program ----
 
 
 def seconds(row: str, size: int, first: Any) -> float:

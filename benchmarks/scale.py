@@ -1,7 +1,8 @@
 """How our cost grows with tasks, bytes, peers and workers: `grid submit` to running peers of this
 machine.
 
-    python -m benchmarks scale [--only tasks|submits|bytes|peers|workers …] [--small] [--json FILE] [--plot FILE.svg]
+    python -m benchmarks scale [--only tasks|submits|bytes|peers|workers …] [--small] [--json FILE]
+        [--plot FILE.svg]
 
 tasks: trivial ones through map, 1e3 to 1e7, the leader's peak memory beside; submits: the same one
 by one, to 1e6; bytes: the same total in arguments and results of 4 B to 64 MiB, there and back;

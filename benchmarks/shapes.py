@@ -142,8 +142,7 @@ def script(name: str, workers: int) -> None:
     print(json.dumps({"elapsed_s": time.monotonic() - began_s, "bound_s": bound_s}), flush=True)
 
 
-# ---- the program
-# -------------------------------------------------------------------------------------------------------
+# ---- the program ----
 
 
 def loopback_bytes() -> int:

@@ -1,7 +1,9 @@
 """Many tasks: how fast, and how much memory the hungriest process takes.
 
-    python -m benchmarks.tasks             # 100,000 tasks through submit, 1,000,000 through map over a generator
-    python -m benchmarks.tasks --peers 3   # the same on a throwaway grid of three peers
+    # 100,000 tasks through submit, 1,000,000 through map over a generator:
+    python -m benchmarks.tasks
+    # The same on a throwaway grid of three peers:
+    python -m benchmarks.tasks --peers 3
 
 Prints a table a job: seconds, tasks a second, the peak resident memory of each process that took
 part (VmHWM, MB).

@@ -37,19 +37,19 @@ def parse(line):
     return datetime.fromisoformat(date), measure, float(value)
 
 
+def is_unusual(mean, before):
+    return mean > statistics.mean(before) + DEVIATIONS * statistics.stdev(before)
+
+
 def watch(path, follow):
     recent = {}  # all that the loop remembers, so that another machine can go on with it
-    for week in grid.windows(
-        path, parse, size=timedelta(weeks=1), state=recent, follow=follow, until=END
-    ):
+    size = timedelta(weeks=1)
+    for week in grid.windows(path, parse, size=size, state=recent, follow=follow, until=END):
         mean, before = week.value / week.count, recent.get(week.key, [])
-        if len(before) == WEEKS_COMPARED and mean > statistics.mean(
-            before
-        ) + DEVIATIONS * statistics.stdev(before):
+        if len(before) == WEEKS_COMPARED and is_unusual(mean, before):
             date = datetime.fromtimestamp(week.start, UTC).date()
-            print(
-                f"week of {date}: {week.key} is {mean / statistics.mean(before):.1f} times the usual"
-            )
+            factor = mean / statistics.mean(before)
+            print(f"week of {date}: {week.key} is {factor:.1f} times the usual")
         recent[week.key] = [*before, mean][-WEEKS_COMPARED:]
 
 

@@ -23,12 +23,10 @@ images, digits = load_digits(return_X_y=True)
 images, unseen_images, digits, unseen_digits = train_test_split(images / 16, digits, random_state=0)
 
 with joblib.parallel_config(backend="grid"):
-    search = GridSearchCV(SVC(), {"C": [1, 10], "gamma": [0.02, 0.1, 0.3]}, cv=3).fit(
-        images, digits
-    )
-print(
-    f"SVC with {search.best_params_} reads {search.score(unseen_images, unseen_digits):.1%} of unseen digits"
-)
+    search = GridSearchCV(SVC(), {"C": [1, 10], "gamma": [0.02, 0.1, 0.3]}, cv=3)
+    search.fit(images, digits)
+score = search.score(unseen_images, unseen_digits)
+print(f"SVC with {search.best_params_} reads {score:.1%} of unseen digits")
 
 
 def forward(weights, x):

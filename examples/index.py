@@ -8,8 +8,10 @@
 """Build an inverted index of this machine's sources and logs with MapReduce, then report on it in
 SQL.
 
-    grid submit examples/index.py                                    # Python's own library
-    grid submit --file /var/log/dpkg.log examples/index.py --logs /var/log/dpkg.log --find "python3 install"
+    # Python's own library:
+    grid submit examples/index.py
+    # A log file, too, and a search:
+    grid submit --file dpkg.log examples/index.py --logs dpkg.log --find "python3 install"
 
 The index says how often each word stands in each file. It is Parquet, sorted by word, and stays on
 the peers that made it: only the reports come to the script.
@@ -78,7 +80,10 @@ def build(documents):
 
 
 def report(index, words):
-    sizes = "SELECT kind, count(DISTINCT file), sum(times), count(DISTINCT word) FROM postings GROUP BY kind ORDER BY kind"
+    sizes = (
+        "SELECT kind, count(DISTINCT file), sum(times), count(DISTINCT word) "
+        "FROM postings GROUP BY kind ORDER BY kind"
+    )
     for kind, files, total, different in grid.sql(sizes, postings=index):
         print(f"{kind}: {files:,} files, {total:,} words, {different:,} different")
     search = f"""

@@ -69,7 +69,8 @@ for friction, batches in sweep.items():
     mean, error = distance.mean(), 1.96 * distance.std(ddof=1) / np.sqrt(len(distance))
     rows.append((friction, mean, error))
     print(
-        f"friction {friction:.2f}: runs {mean:4.0f} ± {error:2.0f} m, height over distance {drop.sum() / distance.sum():.3f}"
+        f"friction {friction:.2f}: runs {mean:4.0f} ± {error:2.0f} m, "
+        f"height over distance {drop.sum() / distance.sum():.3f}"
     )
 
 figure = Figure(figsize=(10, 4), layout="constrained")

@@ -1,7 +1,8 @@
 """A simulation with random numbers that gives the same result each time: how long a gambler's money
 lasts.
 
-    grid submit simulation.py        # whatever machines take part: each run has a generator and a seed of its own
+    # Each run has its own generator and seed, so it doesn't matter which machines take part.
+    grid submit simulation.py
 """
 
 import random
@@ -25,6 +26,5 @@ def play(seed):
 
 rounds = list(grid.map(play, range(2000)))
 print(f"mean {mean(rounds):.1f}, quartiles {quantiles(rounds)}")
-print(
-    f"{sum(played == ROUNDS_MAX for played in rounds)} of {len(rounds)} still play after {ROUNDS_MAX} rounds"
-)
+playing = sum(played == ROUNDS_MAX for played in rounds)
+print(f"{playing} of {len(rounds)} still play after {ROUNDS_MAX} rounds")

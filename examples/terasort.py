@@ -5,8 +5,10 @@
 """TeraSort: sort more records than fit into memory. Each is a line of 100 bytes; the first 10 are
 its key.
 
-    grid submit examples/terasort.py --gb 5                          # make 5 GB, sort them, check the result
-    grid submit --file records examples/terasort.py --input records  # sort a folder's files into output/
+    # Make 5 GB, sort them, check the result:
+    grid submit examples/terasort.py --gb 5
+    # Sort a folder's files into output/:
+    grid submit --file records examples/terasort.py --input records
 
 A shuffle in three steps: sample the keys; have each mapper store one file, ordered by reducer; give
 each reducer its part of every such file. Only those parts travel, from peer to peer.

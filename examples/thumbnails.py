@@ -3,7 +3,8 @@
 # ///
 """Make a thumbnail of each photo in a folder, and one sheet of them all.
 
-    grid submit thumbnails.py        # on all machines of the grid; `grid run thumbnails.py`: on this one
+    grid submit thumbnails.py    # on all machines of the grid
+    grid run thumbnails.py       # on this machine alone
 
 The photos are NASA's (astronaut, galaxies), SpaceX's, Stéfan van der Walt's and Rachel Michetti's:
 in the public domain.

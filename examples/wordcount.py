@@ -6,10 +6,14 @@
 # ///
 """Count the words of a folder of text on the grid and print the 20 commonest.
 
-    python examples/wordcount.py                                  # this machine alone: Python's own library, tens of MB
-    grid submit examples/wordcount.py                             # the same on all machines of the grid
-    grid submit --file ~/texts examples/wordcount.py ~/texts      # another folder: it travels to the machines that lack it
-    python examples/wordcount.py --serial                         # one process, no grid: to compare
+    # Count the words of Python's own library, on this machine alone:
+    python examples/wordcount.py
+    # The same on all machines of the grid:
+    grid submit examples/wordcount.py
+    # Count another folder, which is sent to the machines that lack it:
+    grid submit --file ~/texts examples/wordcount.py ~/texts
+    # For comparison, use one process and no grid:
+    python examples/wordcount.py --serial
 
 A word is a run of letters, digits and underscores, in lower case. Every file ending in .py or .txt
 counts; with --all every file.

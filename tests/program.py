@@ -203,8 +203,7 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
     return {**kept, **features.variables(), "PYTHONPATH": path, **more}
 
 
-# ---- the process that forks
-# --------------------------------------------------------------------------------------------
+# ---- the process that forks ----
 
 
 def serve(descriptor: int) -> None:

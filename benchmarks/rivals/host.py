@@ -1,7 +1,8 @@
 """The process an engine lives in: one JSON request a line in, one JSON reply a line out.
 
     python -m benchmarks.rivals.host ENGINE WORKERS
-    python -m benchmarks.rivals.host --cold ENGINE WORKERS     # prints "first" after its first result, and ends
+    # Prints "first" after its first result, and ends:
+    python -m benchmarks.rivals.host --cold ENGINE WORKERS
 
 A request is {"row", "measure", "params"}; a reply {"values"} or {"unsupported"} or {"error"}. What
 an engine prints on its stdout goes to stderr. The end of stdin ends the engine and the process.

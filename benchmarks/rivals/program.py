@@ -1,9 +1,11 @@
 """Us and our rivals side by side, in one run.
 
-    python -m benchmarks rivals                                        # everything, an hour
+    # Everything, an hour:
+    python -m benchmarks rivals
     python -m benchmarks rivals --only round_trip,submits --rounds 5
     python -m benchmarks rivals --engines grid,pool,ray --only words --corpus ~/src/linux
-    python -m benchmarks rivals --small                                # every row with tiny sizes: does it work at all?
+    # Every row with tiny sizes: does it work at all?
+    python -m benchmarks rivals --small
 
 Each round measures each row with one engine after the other, the order turning from round to round;
 every engine has a process of its own, only one runs at a time, and it and all its descendants are

@@ -36,8 +36,7 @@ SLOW_MAX = 10
 long.
 """
 
-# ---- tasks
-# -------------------------------------------------------------------------------------------------------------
+# ---- tasks ----
 
 
 def increment(x: int) -> int:
@@ -110,8 +109,7 @@ def count_words(files: Iterable[Any]) -> Counter[bytes]:
     return words
 
 
-# ---- engines
-# -----------------------------------------------------------------------------------------------------------
+# ---- engines ----
 
 
 class Calls:
@@ -207,8 +205,7 @@ def say(**fields: Any) -> None:
     print(json.dumps(fields), flush=True)
 
 
-# ---- measures
-# ----------------------------------------------------------------------------------------------------------
+# ---- measures ----
 
 
 class WrongResult(Exception):

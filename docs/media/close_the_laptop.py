@@ -1,10 +1,11 @@
-"""Records docs/media/close-the-laptop.gif: a laptop submits a job, is unplugged, and the job finishes.
+"""Records docs/media/close-the-laptop.gif: a laptop submits a job, is unplugged, and the job
+finishes.
 
     uv run docs/media/close_the_laptop.py
 
-Nothing in the recording is staged but the names: three peers run on this machine, the "laptop" among
-them is killed in the middle of the job, and both panes show real terminals. Time is shown as it
-passes, at `FRAMES_PER_S`; while nothing changes on either screen, no frame is added.
+Nothing in the recording is staged but the names: three peers run on this machine, the "laptop"
+among them is killed in the middle of the job, and both panes show real terminals. Time is shown as
+it passes, at `FRAMES_PER_S`; while nothing changes on either screen, no frame is added.
 """
 
 # /// script

@@ -455,7 +455,7 @@ def _script_folder(session: Session | None) -> str:
     return os.path.dirname(os.path.abspath(main)) if main else os.getcwd()
 
 
-# ---- submitted inputs ----------------------------------------------------------------------------
+# ---- submitted inputs ----
 
 
 @functools.cache

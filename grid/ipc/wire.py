@@ -119,7 +119,7 @@ class SandboxInfo(Message, frozen=True):
     """A random id that distinguishes this sandbox from all others."""
 
 
-# ---- peer → child --------------------------------------------------------------------------------
+# ---- peer → child ----
 
 
 class Setup(ToChild, tag=1, frozen=True):
@@ -391,7 +391,7 @@ class Printed(ToChild, tag=15, frozen=True):
     """
 
 
-# ---- child → peer --------------------------------------------------------------------------------
+# ---- child → peer ----
 
 
 class Ready(FromChild, tag=20, frozen=True):

@@ -50,7 +50,7 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
     notes: list[str] = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
     wanted, own = _distributions(sites)
-    if alone:  # noqa: SIM108
+    if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
         lock = _lock(wanted, own, python, notes)

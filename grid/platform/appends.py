@@ -71,7 +71,7 @@ _RESPONSE: Final = struct.Struct("=QqiI")
 _AT_FDCWD: Final = -100
 
 
-# ---- in a worker ---------------------------------------------------------------------------------
+# ---- in a worker ----
 
 _connection: socket.socket | None = None
 
@@ -165,7 +165,7 @@ def _instructions(abi: _Abi) -> list[tuple[int, int, int, int]]:
     ]
 
 
-# ---- in the fork server --------------------------------------------------------------------------
+# ---- in the fork server ----
 
 
 class AppendMonitor:

@@ -290,8 +290,7 @@ def what_belongs_to_a_process(_: Any) -> Any:
         return LOCAL.name, LEVEL.get()
 
 
-# ---- by name in `__main__`
-# --------------------------------------------------------------------------------------------
+# ---- by name in `__main__` ----
 
 
 MISSING = object()

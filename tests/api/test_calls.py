@@ -55,8 +55,7 @@ def endless() -> Iterator[int]:
     yield from itertools.count()
 
 
-# ---- map
-# -------------------------------------------------------------------------------------------------------------
+# ---- map ----
 
 
 @pytest.mark.parametrize(
@@ -312,8 +311,7 @@ def test_map_order_errors_and_early_close_match_the_builtin(
     del results
 
 
-# ---- submit
-# ----------------------------------------------------------------------------------------------------------
+# ---- submit ----
 
 
 def test_submit_returns_a_future(peer: FakePeer) -> None:
@@ -527,8 +525,7 @@ def test_map_over_many(peer: FakePeer, count: int) -> None:
         assert sum(grid.map(square, items)) == sum(x * x for x in range(count))
 
 
-# ---- the peer's end
-# --------------------------------------------------------------------------------------------------
+# ---- the peer's end ----
 
 
 def test_peer_gone_fails_everything_once_with_one_line(peer: FakePeer) -> None:
@@ -559,8 +556,7 @@ def test_job_cancelled_from_outside(peer: FakePeer) -> None:
         list(results)
 
 
-# ---- options, Executor
-# -----------------------------------------------------------------------------------------------
+# ---- options, Executor ----
 
 
 def test_options_travel_with_the_stage(peer: FakePeer) -> None:

@@ -40,8 +40,7 @@ def kinds(*args: Any, **kwargs: Any) -> Any:
     }
 
 
-# ---- put
-# -------------------------------------------------------------------------------------------------------------
+# ---- put ----
 
 
 def test_put_is_resolved_as_an_argument(peer: FakePeer) -> None:
@@ -113,8 +112,7 @@ def test_function_with_large_captures_warns_and_travels_as_a_blob(peer: FakePeer
     assert len(peer.of(wire.Define)) == 1
 
 
-# ---- files
-# -----------------------------------------------------------------------------------------------------------
+# ---- files ----
 
 
 def read(file: grid.File) -> tuple[str, int, str]:
@@ -285,8 +283,7 @@ def test_files_path_of_a_submitted_file_is_fetched(submitted: FakePeer) -> None:
         os.fspath(gone)
 
 
-# ---- context, output
-# -------------------------------------------------------------------------------------------------
+# ---- context, output ----
 
 
 def test_context_in_the_driver(peer: FakePeer) -> None:

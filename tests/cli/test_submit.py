@@ -139,8 +139,7 @@ def test_prints_are_limited(peer: Grid) -> None:
     assert "\x1b" not in done.stderr
 
 
-# ---- files
-# -----------------------------------------------------------------------------------------------------------
+# ---- files ----
 
 
 def test_files_are_brought_to_where_the_script_left_them(peer: Grid) -> None:
@@ -202,8 +201,7 @@ def test_hostile_file_names(peer: Grid) -> None:
     assert not any(name.endswith(("up", "abs")) for name in found)
 
 
-# ---- leaving
-# ---------------------------------------------------------------------------------------------------------
+# ---- leaving ----
 
 
 def test_ctrl_c_detaches(peer: Grid) -> None:
@@ -272,8 +270,7 @@ def test_connection_is_taken_up_again(peer: Grid) -> None:
     assert (method, params["from_stdout"], params["job"]) == ("follow", 4, JOB)
 
 
-# ---- throwaway grids
-# -------------------------------------------------------------------------------------------------
+# ---- throwaway grids ----
 
 
 def nothing_is_left(grid: Grid) -> bool:

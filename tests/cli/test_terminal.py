@@ -160,8 +160,7 @@ def test_join_shows_a_live_view(grid: Grid) -> None:
         terminal.close()
 
 
-# ---- parts
-# -----------------------------------------------------------------------------------------------------------
+# ---- parts ----
 
 
 def test_clean() -> None:

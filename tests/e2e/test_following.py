@@ -65,8 +65,7 @@ def state(peer: Peer, job: str) -> str:
     return str((ask(peer, "show", job=job) or {"state": ""})["state"])
 
 
-# ---- the whole way
-# ------------------------------------------------------------------------------------------------------
+# ---- the whole way ----
 
 
 def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> None:
@@ -234,8 +233,7 @@ def test_peer_that_only_submits(grid: Grid) -> None:
     assert lazy.show("last")["peers"][first.id]["done"] == 40
 
 
-# ---- names of jobs
-# --------------------------------------------------------------------------------------------------------
+# ---- names of jobs ----
 
 
 @pytest.mark.long
@@ -273,8 +271,7 @@ def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
     assert three[0].show("last")["id"] == mine
 
 
-# ---- losses
-# ---------------------------------------------------------------------------------------------------------------
+# ---- losses ----
 
 
 @pytest.mark.long

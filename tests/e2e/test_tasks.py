@@ -25,8 +25,7 @@ def test_what_scripts_define_does_in_tasks_what_it_does_at_home(peer: Peer) -> N
     runs(peer.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
 
 
-# ---- what tasks do wrong
-# ---------------------------------------------------------------------------------------------------
+# ---- what tasks do wrong ----
 
 
 def caught(peer: Peer, body: str, *options: str, call: str = "grid.submit(work).result()") -> str:

@@ -83,8 +83,7 @@ def manifest(submission: Submission) -> dict[str, bytes]:
     return found
 
 
-# ---- script, header
-# --------------------------------------------------------------------------------------------------
+# ---- script, header ----
 
 
 def test_plain_script(desk: Path) -> None:
@@ -185,8 +184,7 @@ def test_header_options_are_beaten_by_the_command_line(desk: Path) -> None:
     assert submission.lock is None
 
 
-# ---- imports
-# ---------------------------------------------------------------------------------------------------------
+# ---- imports ----
 
 
 def test_undeclared_import_names_the_line_to_type(desk: Path) -> None:
@@ -282,8 +280,7 @@ def test_a_grid_py_in_the_way(desk: Path) -> None:
     assert error.hint == "rename it"
 
 
-# ---- dependencies
-# ----------------------------------------------------------------------------------------------------
+# ---- dependencies ----
 
 LOCK = "numpy==2.0.0 \\\n    --hash=sha256:00\npillow==11.0\nsix==1.16 ; python_version < '4'\n"
 
@@ -330,8 +327,7 @@ def test_uv_says_no(desk: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path)
     assert str(error) == "the dependencies (x>9) can't be resolved: Because x"
 
 
-# ---- inputs
-# ----------------------------------------------------------------------------------------------------------
+# ---- inputs ----
 
 
 def test_a_recovery_key_never_travels(desk: Path) -> None:

@@ -279,8 +279,7 @@ def test_files_of_a_script_elsewhere(home: Path, monkeypatch: pytest.MonkeyPatch
     assert members(submission) == ["here.txt", "../jobs/job.py", "../jobs/there.txt"]
 
 
-# ---- what is asked for
-# -----------------------------------------------------------------------------------------------
+# ---- what is asked for ----
 
 
 def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -316,8 +315,7 @@ def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch)
         assert done.notes == []
 
 
-# ---- modules
-# ---------------------------------------------------------------------------------------------------------
+# ---- modules ----
 
 
 @pytest.mark.parametrize(

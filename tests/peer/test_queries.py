@@ -213,8 +213,7 @@ def peers(world: World) -> list[Peer]:
     return list(world.peers.values())
 
 
-# ---- while a leader lives
-# ----------------------------------------------------------------------------------------------
+# ---- while a leader lives ----
 
 
 async def test_leader_answers_from_anywhere(
@@ -271,8 +270,7 @@ async def test_peer_that_was_just_started_waits_for_the_news(
         raise AssertionError("no answer")
 
 
-# ---- leaders that go
-# ---------------------------------------------------------------------------------------------------
+# ---- leaders that go ----
 
 
 async def test_long_poll_goes_over_to_the_new_leader(
@@ -404,8 +402,7 @@ async def test_nobody_takes_over(autojump_clock: Clock, world: World, peers: lis
     assert GIVE_UP_S <= trio.current_time() - began_s <= GIVE_UP_S + 3 * RETRY_S
 
 
-# ---- replicas
-# ----------------------------------------------------------------------------------------------------------
+# ---- replicas ----
 
 
 def said(followed: Any, data: bytes) -> None:
@@ -514,8 +511,7 @@ async def test_output_that_a_replica_missed_comes_from_another(
     assert (IDS[1], "poll") not in world.asked
 
 
-# ---- jobs that are over
-# ------------------------------------------------------------------------------------------------
+# ---- jobs that are over ----
 
 
 def archive(peer: Peer, shown: dict[str, Any]) -> None:

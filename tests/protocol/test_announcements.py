@@ -68,8 +68,7 @@ def test_epoch_that_nobody_was_elected_to_is_fenced() -> None:
         check_announcement(sign_announcement(msgspec.structs.replace(NEWS, epoch=2), LEADER), SPEC)
 
 
-# ---- later leaders and branches
-# -----------------------------------------------------------------------------------------
+# ---- later leaders and branches ----
 
 JOB = job_id(NEWS.spec.payload)
 REPLICAS = [Identity.from_seed(bytes([n]) * 32) for n in range(10, 15)]

@@ -160,8 +160,7 @@ def values(lo: int, hi: int) -> dict[int, int]:
     return {index: index * 10 for index in range(lo, hi)}
 
 
-# ---- delivery
-# --------------------------------------------------------------------------------------------------------
+# ---- delivery ----
 
 
 async def test_ordered_stage_delivers_in_order(world: World) -> None:
@@ -273,8 +272,7 @@ async def test_results_of_an_unread_stage_make_room_for_another(
     assert world.driver.values(1) == values(0, 1000)
 
 
-# ---- failures
-# --------------------------------------------------------------------------------------------------------
+# ---- failures ----
 
 
 async def test_failure_is_delivered_in_its_place(world: World) -> None:
@@ -334,8 +332,7 @@ async def test_large_exception_goes_into_the_frame(world: World) -> None:
     assert [type(message) for message, _ in world.driver.got] == [wire.Failure]
 
 
-# ---- cancel, close
-# ---------------------------------------------------------------------------------------------------
+# ---- cancel, close ----
 
 
 async def test_cancel_of_one_task_is_told_in_its_place(world: World) -> None:
@@ -433,8 +430,7 @@ async def test_function_over_its_bound(world: World, monkeypatch: pytest.MonkeyP
         world.producer.handle(wire.Define(0, "f"), b"123456")
 
 
-# ---- arguments
-# -------------------------------------------------------------------------------------------------------
+# ---- arguments ----
 
 
 async def test_arguments_over_the_memory_bound_are_on_disk_until_they_are_used(
@@ -494,8 +490,7 @@ async def test_stage_held_for_the_bytes_of_another_goes_on_when_they_are_gone(
     assert not world.scheduler.throttled
 
 
-# ---- its own runner
-# ----------------------------------------------------------------------------------------------------
+# ---- its own runner ----
 
 
 async def run_all(world: World) -> None:
@@ -569,8 +564,7 @@ async def test_prints_are_told_with_their_peer(busy: World) -> None:
     assert busy.prints == [(ME, 0, 0, 2, b"oh")]
 
 
-# ---- what is lost
-# ----------------------------------------------------------------------------------------------------
+# ---- what is lost ----
 
 
 async def test_range_that_nobody_claims_any_more_is_queued_again(world: World) -> None:
@@ -619,8 +613,7 @@ async def test_producers_of_a_lost_peer_are_closed(world: World) -> None:
     assert world.scheduler.ledger.stage(1).complete
 
 
-# ---- bodies to a child
-# -----------------------------------------------------------------------------------------------
+# ---- bodies to a child ----
 
 
 async def test_file_that_others_need_too_is_linked(world: World) -> None:

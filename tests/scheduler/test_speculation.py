@@ -73,8 +73,7 @@ def watched(tmp_path: Path, nursery: Any, autojump_clock: Any) -> Start:
     return lambda *args, **options: Watched(Team(nursery, tmp_path, thieves=0), *args, **options)
 
 
-# ---- what is late
-# ---------------------------------------------------------------------------------------------------------
+# ---- what is late ----
 
 
 async def test_nothing_is_late_before_its_time_and_two_heartbeats(
@@ -220,8 +219,7 @@ async def test_silent_peer_is_suspect_after_two_missed_heartbeats(
     assert not job.speculator.suspect(A)
 
 
-# ---- who gets a copy
-# -----------------------------------------------------------------------------------------------------
+# ---- who gets a copy ----
 
 
 async def all_late(job: Watched) -> Watched:
@@ -307,8 +305,7 @@ async def test_copies_in_a_grant_fit_into_it(
     assert not team.runner.queue
 
 
-# ---- a stage with peers gone bad
-# ------------------------------------------------------------------------------------------
+# ---- a stage with peers gone bad ----
 
 LATENCY_S = 0.001
 REPORT_S = 0.05

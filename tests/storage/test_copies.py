@@ -166,8 +166,7 @@ def world(nursery: trio.Nursery, tmp_path: Path, autojump_clock: MockClock) -> W
     return made
 
 
-# ---- copies
-# ---------------------------------------------------------------------------------------------------------------
+# ---- copies ----
 
 
 async def test_dear_result_gets_a_second_holder_and_a_cheap_one_does_not(
@@ -255,8 +254,7 @@ async def test_many_blobs_travel_in_few_messages(world: World, autojump_clock: M
     assert len(world.keeps) < 40
 
 
-# ---- durability
-# -----------------------------------------------------------------------------------------------------------
+# ---- durability ----
 
 
 async def test_durable_returns_once_a_majority_of_the_replicas_keeps_all(
@@ -311,8 +309,7 @@ async def test_durable_counts_peers_that_keep_all_not_blobs_that_somebody_keeps(
     assert await world.copies.durable(blobs, [world.ids[1], world.ids[2]], 120.0)
 
 
-# ---- the holder
-# -----------------------------------------------------------------------------------------------------------
+# ---- the holder ----
 
 
 async def test_share_for_kept_blobs_does_not_count_what_is_in_use_anyway(
@@ -419,8 +416,7 @@ async def test_too_many_orders_at_once_are_refused(
     assert {blob for answer in answers for blob in answer.blobs} == {blobs[0][0], blobs[1][0]}
 
 
-# ---- a later leader
-# -------------------------------------------------------------------------------------------------------
+# ---- a later leader ----
 
 
 async def test_new_leader_fetches_from_recorded_holders(

@@ -56,8 +56,7 @@ def short(plan: CopyPlan) -> list[bytes]:
     ]
 
 
-# ---- what is worth a copy
-# -----------------------------------------------------------------------------------------------
+# ---- what is worth a copy ----
 
 
 def test_speed_of_copies_is_that_of_the_last_ones() -> None:
@@ -88,8 +87,7 @@ def test_slow_link_gets_few_copies_at_a_time_and_more_patience() -> None:
     assert plan.wake_s() > 10.0 + 4 * 10
 
 
-# ---- whom to ask
-# ----------------------------------------------------------------------------------------------------------
+# ---- whom to ask ----
 
 
 def test_who_has_the_bytes_already_is_asked_before_anyone_copies() -> None:
@@ -186,8 +184,7 @@ def test_required_peers_are_asked_beyond_the_wanted_copies() -> None:
     assert asked(plan.plan(0.0)) == {D: [name(1)]}
 
 
-# ---- losses
-# ---------------------------------------------------------------------------------------------------------------
+# ---- losses ----
 
 
 def test_lost_holder_is_replaced_at_once() -> None:
@@ -334,8 +331,7 @@ def test_table_of_results_is_bounded_and_vital_blobs_always_fit(
     assert plan.add(name(5), 1, 1, unconfirmed=(ME,))
 
 
-# ---- all together
-# ---------------------------------------------------------------------------------------------------------
+# ---- all together ----
 
 
 class World(RuleBasedStateMachine):

@@ -76,8 +76,7 @@ async def started(place: Place, tasks: int, segment: int = 0) -> FakeChild:
     return place.children[0]
 
 
-# ---- bundles
-# ---------------------------------------------------------------------------------------------------------
+# ---- bundles ----
 
 
 async def test_worker_runs_everything_in_order(make: Make, scheduler: FakeScheduler) -> None:
@@ -213,8 +212,7 @@ async def test_held_is_exact_while_bundles_progress(make: Make) -> None:
     assert held(place.runner) == [(run.hi, 30)]
 
 
-# ---- workers that end
-# ------------------------------------------------------------------------------------------------
+# ---- workers that end ----
 
 
 async def test_worker_that_dies_is_blamed_for_the_task_it_ran_only(
@@ -394,8 +392,7 @@ async def test_task_over_its_time_limit(make: Make, scheduler: FakeScheduler) ->
     assert held(place.runner) == [(1, 3)]
 
 
-# ---- cancel, drop
-# ----------------------------------------------------------------------------------------------------
+# ---- cancel, drop ----
 
 
 async def test_dropped_tasks_do_not_run(make: Make, scheduler: FakeScheduler) -> None:
@@ -544,8 +541,7 @@ async def test_stage_of_a_known_function_begins_with_more_than_one_task(make: Ma
     assert [(run.stage, run.lo, run.hi) for run in place.children[0].runs] == [(1, 0, 50)]
 
 
-# ---- nested calls
-# ----------------------------------------------------------------------------------------------------
+# ---- nested calls ----
 
 
 async def test_blocked_worker_frees_its_slot_and_gives_its_bundles_back(
@@ -643,8 +639,7 @@ async def test_prints_reach_the_uplink(make: Make, scheduler: FakeScheduler) -> 
     assert scheduler.prints == [b"hello"]
 
 
-# ---- segments that are elsewhere
-# -------------------------------------------------------------------------------------
+# ---- segments that are elsewhere ----
 
 
 async def test_segment_is_fetched_and_its_tasks_run_first(make: Make) -> None:
@@ -775,8 +770,7 @@ async def test_forget_keeps_segments_that_are_only_touched(make: Make) -> None:
     assert list(place.runner.store.stages[0].held) == [0]
 
 
-# ---- several jobs
-# ----------------------------------------------------------------------------------------------------
+# ---- several jobs ----
 
 
 async def test_jobs_share_one_slot_in_turns(make: Make, scheduler: FakeScheduler) -> None:

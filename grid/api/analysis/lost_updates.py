@@ -95,7 +95,7 @@ stores something in them.
 """
 
 
-# ---- what the calling process may still read -----------------------------------------------------
+# ---- what the calling process may still read ----
 
 
 def watched(
@@ -298,7 +298,7 @@ def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
     )
 
 
-# ---- in a worker ---------------------------------------------------------------------------------
+# ---- in a worker ----
 
 
 class _Variable:

@@ -266,7 +266,7 @@ def digest(path: str) -> bytes:
         return b""
 
 
-# ---- copying -------------------------------------------------------------------------------------
+# ---- copying ----
 
 
 def copy_all(base_snapshot: str, root: str) -> None:

@@ -112,7 +112,7 @@ class Folder:
         """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
 
-    # ---- tasks -----------------------------------------------------------------------------------
+    # ---- tasks ----
 
     def touched(self) -> bool:
         """Return True if a task may have changed a file since the last `take`.

@@ -68,7 +68,7 @@ def identify(thing: Any) -> str:
         return known or str(cloudpickle._get_or_create_tracker_id(thing))
 
 
-# ---- called by pickles ---------------------------------------------------------------------------
+# ---- called by pickles ----
 
 
 class _Loading(threading.local):

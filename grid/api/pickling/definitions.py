@@ -314,7 +314,7 @@ def _describe(values: Mapping[str, Any]) -> dict[str, Any]:
     return {**found, "__spec__": spec.name} if spec is not None else found
 
 
-# ---- pickling ------------------------------------------------------------------------------------
+# ---- pickling ----
 
 
 class _LimitedBuffer(io.BytesIO):

@@ -79,7 +79,7 @@ attempt without one has failed.
 """
 
 
-# ---- tracebacks ----------------------------------------------------------------------------------
+# ---- tracebacks ----
 
 
 class Place(NamedTuple):
@@ -183,7 +183,7 @@ def without_own_frames(trace: types.TracebackType | None) -> types.TracebackType
     return kept[0] if kept else None
 
 
-# ---- pickling ------------------------------------------------------------------------------------
+# ---- pickling ----
 
 
 def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any:
@@ -314,7 +314,7 @@ def _settle(error: BaseException, state: Any) -> None:
     set_attribute(error, "__traceback__", _load_traceback(trace))
 
 
-# ---- raising -------------------------------------------------------------------------------------
+# ---- raising ----
 
 
 def _ended() -> Generator[None, None, None]:
@@ -352,7 +352,7 @@ def _contexts(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__context__
 
 
-# ---- printing ------------------------------------------------------------------------------------
+# ---- printing ----
 
 
 def tidy(error: BaseException | None) -> None:

@@ -292,7 +292,7 @@ def name_of(thing: Any) -> str:
     return next((name for name, value in values.items() if value is thing), "")
 
 
-# ---- called by pickles ---------------------------------------------------------------------------
+# ---- called by pickles ----
 
 
 class Globals:

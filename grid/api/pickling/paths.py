@@ -124,7 +124,7 @@ def resolve(text: str) -> str:
     return text
 
 
-# ---- paths in arguments and results --------------------------------------------------------------
+# ---- paths in arguments and results ----
 
 _code = ""
 """The folder that contains the job's files on this machine, or "" if `set_code` was not called."""

@@ -43,7 +43,7 @@ def _is_importable(thing: Any, name: str) -> bool:
     return cloudpickle._lookup_module_and_qualname(thing, name=name) is not None
 
 
-# ---- functools -----------------------------------------------------------------------------------
+# ---- functools ----
 
 
 def _reduce_cache(wrapper: Any) -> Reduced:
@@ -104,7 +104,7 @@ def _settle_dispatcher(function: Any, state: tuple[dict[str, Any], list[tuple[ty
         function.register(class_, implementation)
 
 
-# ---- typing --------------------------------------------------------------------------------------
+# ---- typing ----
 
 
 def _reduce_alias(alias: Any) -> Reduced:
@@ -161,7 +161,7 @@ def _make_type_parameter(
     return made
 
 
-# ---- methods -------------------------------------------------------------------------------------
+# ---- methods ----
 
 
 def _reduce_method(method: types.MethodType) -> Reduced:
@@ -177,7 +177,7 @@ def _reduce_method(method: types.MethodType) -> Reduced:
     return types.MethodType, (method.__func__, method.__self__)
 
 
-# ---- objects that belong to one process ----------------------------------------------------------
+# ---- objects that belong to one process ----
 
 
 def _reduce_condition(condition: Any) -> Reduced:
@@ -220,7 +220,7 @@ def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, 
     return library
 
 
-# ---- the environment, regex matches, directory entries and database rows -------------------------
+# ---- the environment, regex matches, directory entries and database rows ----
 
 MATCHED_MAX = 64 << 10
 """The maximum length of the searched string of a `re.Match`. The whole string is pickled with each
@@ -315,7 +315,7 @@ def _cursor(names: tuple[str, ...]) -> Any:
     return base.execute("select " + ", ".join(f'0 as "{name}"' for name in quoted))
 
 
-# ---- constants -----------------------------------------------------------------------------------
+# ---- constants ----
 
 
 def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduced:

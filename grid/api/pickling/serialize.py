@@ -67,7 +67,7 @@ class SegmentError(ValueError):
     """The bytes are not a valid segment."""
 
 
-# ---- writing segments ----------------------------------------------------------------------------
+# ---- writing segments ----
 
 
 class SegmentWriter:
@@ -227,7 +227,7 @@ def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], t
     return writer.finish()[0], writer.refs
 
 
-# ---- reading segments ----------------------------------------------------------------------------
+# ---- reading segments ----
 
 
 class Segment(NamedTuple):
@@ -363,7 +363,7 @@ def map_file(path: str, private: bool = True) -> memoryview:
         )
 
 
-# ---- results -------------------------------------------------------------------------------------
+# ---- results ----
 
 
 class ResultWriter(SegmentWriter):

@@ -59,7 +59,7 @@ def changed(states: States, closed: bool = False) -> bool:
     If `closed` is true, only the aspects in `FOR_CLOSED` are checked.
     """
     # We avoid `any`, because its generator would cost as much as checking an aspect.
-    for aspect in FOR_CLOSED if closed else ASPECTS:  # noqa: SIM110
+    for aspect in FOR_CLOSED if closed else ASPECTS:
         if aspect.changed(states.get(aspect.name)):
             return True
     return False

@@ -107,7 +107,7 @@ class Session:
             # script's last line has run, and calls may still be pending then.
             self.start_threads()
 
-    # ---- threads ---------------------------------------------------------------------------------
+    # ---- threads ----
 
     def start_threads(self) -> None:
         """Start the reader thread and the callback thread, unless they run already."""
@@ -184,7 +184,7 @@ class Session:
             ):
                 return
 
-    # ---- what arrives ----------------------------------------------------------------------------
+    # ---- what arrives ----
 
     def _take(self, message: Any, body: Any) -> None:
         """Pass one message from the peer to its recipient. This runs in the thread that reads the
@@ -247,7 +247,7 @@ class Session:
             stage.fail(error)
         self.flusher.stop()
 
-    # ---- sending ---------------------------------------------------------------------
+    # ---- sending ----
 
     def send(self, message: wire.Message, *buffers: wire.Buffer) -> None:
         """Send a message with `buffers` as its body. Raises GridError if the session has failed."""
@@ -260,7 +260,7 @@ class Session:
             assert self.error is not None
             raise self.error from None
 
-    # ---- stages ----------------------------------------------------------------------------------
+    # ---- stages ----
 
     def open_stage(
         self, stage: Stage, fn: int, name: str, ordered: bool, options: wire.Options, kind: int = 0
@@ -280,7 +280,7 @@ class Session:
         self.send(wire.Stage(number, fn, name, ordered, options, parent_stage, parent_index, kind))
         return number
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- the end ----
 
     def finish(self) -> None:
         """Wait for all stages, as at the end of a script, and drop the results that are unread.

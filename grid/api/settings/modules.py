@@ -226,7 +226,7 @@ class Modules:
             else {}
         )
 
-    # ---- the caller ------------------------------------------------------------------------------
+    # ---- the caller ----
 
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes."""
@@ -279,7 +279,7 @@ class Modules:
                 return False
         return self.capture() != state
 
-    # ---- the worker ------------------------------------------------------------------------------
+    # ---- the worker ----
 
     def enter(self, state: bytes | None) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""

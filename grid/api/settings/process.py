@@ -277,7 +277,7 @@ class Process:
             if value != self._target[name] and name not in self._sent | self._inherited:
                 self._base[name] = self._target[name] = value
 
-    # ---- reading ---------------------------------------------------------------------------------
+    # ---- reading ----
 
     def _refresh(self) -> _Reading:
         """Return this thread's reading, after updating any settings that may have changed."""
@@ -349,7 +349,7 @@ class Process:
                 }
             )
 
-    # ---- changing --------------------------------------------------------------------------------
+    # ---- changing ----
 
     def _load(self, data: bytes, base: dict[str, Any]) -> dict[str, Any]:
         """Return the settings in a result of `_dump`, and apply the operating system's settings.

@@ -104,7 +104,7 @@ _DIALECTS = vars(_csv)["_dialects"]
 _field_size_limit = _csv.field_size_limit
 
 
-# ---- how single settings are read, applied and sent ----------------------------------------------
+# ---- how single settings are read, applied and sent ----
 
 PER_MACHINE_VARIABLES = frozenset(
     {"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"}
@@ -417,7 +417,7 @@ def _apply_dialects(value: dict[str, dict[str, Any]]) -> None:
         _csv.register_dialect(name, **parts)
 
 
-# ---- the table -----------------------------------------------------------------------------------
+# ---- the table ----
 
 SYSTEM_SETTINGS: dict[str, Setting] = {
     "environment": Setting(

@@ -137,7 +137,7 @@ class MapStage(Stage):
             session.callers.note(self.number)
         session.flusher.start()
 
-    # ---- feeding ---------------------------------------------------------------------------------
+    # ---- feeding ----
 
     @property
     def full(self) -> bool:
@@ -230,7 +230,7 @@ class MapStage(Stage):
             ):
                 self._send_page(cut=False)
 
-    # ---- what arrives ----------------------------------------------------------------------------
+    # ---- what arrives ----
 
     def on_result(
         self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
@@ -324,7 +324,7 @@ class MapStage(Stage):
             if self.over:
                 self.changed.notify_all()
 
-    # ---- reading ---------------------------------------------------------------------------------
+    # ---- reading ----
 
     @property
     def unread(self) -> bool:
@@ -437,7 +437,7 @@ class MapStage(Stage):
                 task_output.arrive(found, keys[-1])
         return keys
 
-    # ---- the end ---------------------------------------------------------------------------------
+    # ---- the end ----
 
     def flush(self) -> None:
         if self._unwanted and not self.over:

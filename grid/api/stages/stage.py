@@ -105,7 +105,7 @@ class Stage(open_stages.Stage):
         """
         self.number = session.open_stage(self, fn, name, ordered, options, kind)
 
-    # ---- sending (under the lock) ----------------------------------------------------------------
+    # ---- sending (under the lock) ----
 
     def _cut(self) -> None:
         """End the current segment, unless it is empty, and queue it for the next page."""
@@ -181,7 +181,7 @@ class Stage(open_stages.Stage):
                 if not self.held and not self.over and self.total is None:
                     self._send_page()
 
-    # ---- what arrives ----------------------------------------------------------------------------
+    # ---- what arrives ----
 
     def on_throttle(self, hold: bool) -> None:
         """Stop sending pages if `hold` is true, and resume if it is false, as the peer has

@@ -254,8 +254,8 @@ class Commands:
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
             hint = (
-                f"start the machines that grid show {job.hex()[:8]} lists as 'copies on', or submit "
-                "the job again"
+                f"start the machines that grid show {job.hex()[:8]} lists as 'copies on', or "
+                "submit the job again"
             )
             raise ControlError("file-unavailable", text, hint) from None
         finally:

@@ -145,8 +145,8 @@ class Submissions:
         if self.access.refusal(spec):
             if here:
                 text = (
-                    "the database must be queried from this machine, which doesn't allow jobs to use "
-                    "the network"
+                    "the database must be queried from this machine, which doesn't allow jobs to "
+                    "use the network"
                 )
                 raise ControlError(Refusal.NETWORK.value, text, ALLOW_NETWORK)
             if not self.access.runners(self.mesh.connected(), spec):

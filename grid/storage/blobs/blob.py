@@ -71,7 +71,8 @@ class BlobUnavailable(Exception):
         self.tried = dict(tried)
         reasons = "; ".join(f"{peer.hex()[:12]}: {why}" for peer, why in self.tried.items())
         super().__init__(
-            f"blob {blob.hex()[:12]} is not available from any peer ({reasons or 'no holder is known'})"
+            f"blob {blob.hex()[:12]} is not available from any peer "
+            f"({reasons or 'no holder is known'})"
         )
 
 

@@ -19,8 +19,7 @@ def peer(one: Peer) -> Peer:
     return one
 
 
-# ---- scripts that can't be submitted: told before anything is sent
-# ----------------------------------------------------
+# ---- scripts that can't be submitted: told before anything is sent ----
 
 
 def refused(peer: Peer, *words: str) -> str:
@@ -127,8 +126,7 @@ def test_names_and_encodings_of_scripts(peer: Peer, name: str, source: bytes, ou
     runs(peer("submit", name), out)
 
 
-# ---- how scripts end
-# ---------------------------------------------------------------------------------------------------
+# ---- how scripts end ----
 
 
 @pytest.mark.parametrize(
@@ -189,8 +187,7 @@ print("end of script")
     assert sum(stage["done"] for stage in shown["stages"]) == 13
 
 
-# ---- what scripts get
-# ----------------------------------------------------------------------------------------------------
+# ---- what scripts get ----
 
 
 def test_arguments_are_the_scripts_even_where_ours_are_called_alike(peer: Peer) -> None:

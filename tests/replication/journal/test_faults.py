@@ -102,8 +102,7 @@ async def test_random_lives(folder: Path, autojump_clock: object, seed: int) -> 
     assert world.crashes
 
 
-# ---- rot
-# -------------------------------------------------------------------------------------------------------------
+# ---- rot ----
 
 
 async def small_journal(folder: Path, disk: MemoryDisk) -> Content:
@@ -204,8 +203,7 @@ async def test_rot_is_not_copied_when_the_log_is_written_anew(
     assert (await Journal.open(folder, disk)).durable.last_index == 2
 
 
-# ---- a full disk, a failing disk
-# -------------------------------------------------------------------------------------
+# ---- a full disk, a failing disk ----
 
 
 @pytest.mark.parametrize(

@@ -154,8 +154,7 @@ class World:
         self.disk.broken.clear()
         self.disk.free_bytes = float("inf")
 
-    # ---- at random
-    # ---------------------------------------------------------------------------------------------------
+    # ---- at random ----
 
     async def act(self, rng: random.Random) -> None:
         """One write that a member of a group may make."""

@@ -74,8 +74,7 @@ class Cluster:
         self.lines: list[str] = []
         self.checker = Checker() if check else None
 
-    # ---- members
-    # -----------------------------------------------------------------------------------------------------
+    # ---- members ----
 
     def found(self, voters: int, leader: int = 1, learners: int = 0) -> Cluster:
         config = config_of(
@@ -136,8 +135,7 @@ class Cluster:
     def disk(self, n: int) -> Durable:
         return self.boxes[node(n)].disk
 
-    # ---- events
-    # ------------------------------------------------------------------------------------------------------
+    # ---- events ----
 
     def handle(self, id_: NodeId, event: fx.Event) -> list[fx.Effect]:
         box = self.boxes[id_]
@@ -199,8 +197,7 @@ class Cluster:
         """A message made by the test."""
         return self.handle(node(n), fx.Receive(node(sender), node(n), message))
 
-    # ---- the wire
-    # ----------------------------------------------------------------------------------------------------
+    # ---- the wire ----
 
     def deliver(
         self, wanted: Callable[[Packet], bool] = lambda packet: True, keep: bool = False

@@ -43,8 +43,7 @@ class Naive:
         self.term, self.vote = term, vote
         self.log += [(entry.term, entry.kind, entry.data) for entry in entries]
 
-    # ---- what the member did by its own timers
-    # -----------------------------------------------------------------------
+    # ---- what the member did by its own timers ----
 
     def stand(self) -> None:
         self.term, self.vote, self.stands, self.leads, self.leader = (
@@ -65,8 +64,7 @@ class Naive:
             self.log.append((self.term, Kind.DATA, data))
         self._count()
 
-    # ---- messages
-    # ----------------------------------------------------------------------------------------------------
+    # ---- messages ----
 
     def receive(self, sender: NodeId, message: RaftMessage, now_s: float) -> RaftMessage | None:
         """The answer that counts: to RequestVote and AppendEntries; its hint and its clock

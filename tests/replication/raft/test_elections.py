@@ -101,9 +101,9 @@ def test_election_timeouts_are_random_in_a_fixed_interval() -> None:
 
 
 def test_candidate_increments_term_votes_for_itself_and_asks_all() -> None:
-    """ "a follower increments its current term and transitions to candidate state. It then votes for
-    itself and issues RequestVote RPCs in parallel to each of the other servers" (3.4), its vote on
-    disk first (3.8).
+    """ "a follower increments its current term and transitions to candidate state. It then votes
+    for itself and issues RequestVote RPCs in parallel to each of the other servers" (3.4), its vote
+    on disk first (3.8).
     """
     cluster = lone([1, 1], 3, members=5)
     cluster.campaign(1)
@@ -121,8 +121,8 @@ def test_candidate_increments_term_votes_for_itself_and_asks_all() -> None:
 
 @pytest.mark.parametrize(("voters", "needed"), [(1, 0), (2, 1), (3, 1), (4, 2), (5, 2)])
 def test_majority_of_the_full_cluster_wins(voters: int, needed: int) -> None:
-    """ "A candidate wins an election if it receives votes from a majority of the servers in the full
-    cluster for the same term" (3.4): a vote repeated counts once, a stranger's does not count.
+    """ "A candidate wins an election if it receives votes from a majority of the servers in the
+    full cluster for the same term" (3.4): a vote repeated counts once, a stranger's does not count.
     """
     cluster = lone([1], 1, members=voters)
     cluster.campaign(1)

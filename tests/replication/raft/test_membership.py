@@ -147,8 +147,8 @@ def test_vote_for_a_candidate_outside_the_configuration() -> None:
 
 
 def test_newcomer_gets_the_log_before_it_counts() -> None:
-    """ "a new server joins the cluster as a non-voting member" (4.2.1); who has not caught up is not
-    made a voter.
+    """ "a new server joins the cluster as a non-voting member" (4.2.1); who has not caught up is
+    not made a voter.
     """
     cluster = led()
     cluster.add(node(4))

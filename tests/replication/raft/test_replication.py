@@ -37,8 +37,7 @@ def data(index: int, term: int) -> Entry:
     return Entry(index, term, Kind.DATA, b"%d/%d" % (index, term))
 
 
-# ---- terms
-# -----------------------------------------------------------------------------------------------------------
+# ---- terms ----
 
 
 @pytest.mark.parametrize(
@@ -90,8 +89,7 @@ def test_two_leaders_of_one_term_are_noticed() -> None:
         cluster[1].handle(fx.Receive(node(2), node(1), AppendEntries(1, 1, 1, 1)), 0.0)
 
 
-# ---- appending
-# -------------------------------------------------------------------------------------------------------
+# ---- appending ----
 
 
 def test_leader_appends_then_replicates_to_all() -> None:
@@ -146,8 +144,8 @@ def test_learners_do_not_count() -> None:
 
 
 def test_commit_index_travels_with_heartbeats() -> None:
-    """ "it includes that index in future AppendEntries RPCs (including heartbeats) so that the other
-    servers eventually find out" (3.5), and they apply "in log order".
+    """ "it includes that index in future AppendEntries RPCs (including heartbeats) so that the
+    other servers eventually find out" (3.5), and they apply "in log order".
     """
     cluster = led()
     cluster.propose(1, b"x", b"y")
@@ -197,8 +195,8 @@ def test_entry_before_must_match() -> None:
 
 
 def test_conflicting_entries_are_overwritten() -> None:
-    """ "conflicting entries in follower logs will be overwritten with entries from the leader's log"
-    (3.5).
+    """ "conflicting entries in follower logs will be overwritten with entries from the leader's
+    log" (3.5).
     """
     cluster = lone([1, 1, 2, 2, 2], 2)
     cluster.receive(1, 2, AppendEntries(3, 2, 1, 1, (data(3, 3),)))
@@ -207,8 +205,9 @@ def test_conflicting_entries_are_overwritten() -> None:
 
 
 def test_matching_entries_are_kept() -> None:
-    """ "if a follower receives an AppendEntries request that includes log entries already present in
-    its log, it ignores those entries" (3.7): one that comes late cuts nothing that came after it.
+    """ "if a follower receives an AppendEntries request that includes log entries already present
+    in its log, it ignores those entries" (3.7): one that comes late cuts nothing that came after
+    it.
     """
     cluster = lone([1, 1, 1, 1], 1)
     effects = cluster.receive(1, 2, AppendEntries(1, 1, 1, 1, (data(2, 1),)))
@@ -267,8 +266,7 @@ def test_follower_is_brought_into_line_in_few_steps() -> None:
     assert sum("n3->n1 AppendReply t6 no" in line for line in cluster.lines) <= 3
 
 
-# ---- batches and windows
-# ---------------------------------------------------------------------------------------------
+# ---- batches and windows ----
 
 
 def test_appends_are_pipelined_within_bounds() -> None:

@@ -95,8 +95,8 @@ def test_counting_old_copies_loses_a_committed_entry(monkeypatch: pytest.MonkeyP
 
 
 def test_only_who_has_all_committed_entries_is_elected() -> None:
-    """ "all the committed entries from previous terms are present on each new leader from the moment
-    of its election" (3.6).
+    """ "all the committed entries from previous terms are present on each new leader from the
+    moment of its election" (3.6).
     """
     cluster = led(5)
     cluster.isolate(4, 5)
@@ -138,8 +138,7 @@ def test_leader_begins_with_a_noop() -> None:
     assert cluster[2].commit == 3
 
 
-# ---- the disk
-# --------------------------------------------------------------------------------------------------------
+# ---- the disk ----
 
 
 def order(effects: list[fx.Effect]) -> list[str]:
@@ -149,8 +148,8 @@ def order(effects: list[fx.Effect]) -> list[str]:
 
 
 def test_vote_is_on_disk_before_it_is_told() -> None:
-    """ "each server persists its current term and vote; this is necessary to prevent the server from
-    voting twice" (3.8).
+    """ "each server persists its current term and vote; this is necessary to prevent the server
+    from voting twice" (3.8).
     """
     effects = lone([1], 1).receive(1, 2, RequestVote(2, 1, 1))
     assert order(effects)[:2] == ["persist.vote", "send.vote"]

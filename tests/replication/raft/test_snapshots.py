@@ -166,9 +166,9 @@ def test_snapshot_supersedes_the_log() -> None:
 
 
 def test_snapshot_of_a_prefix_keeps_the_rest() -> None:
-    """ "log entries covered by the snapshot are deleted but entries following the snapshot are still
-    valid and must be retained" (5.1): here nothing is even written, but what it covers is final
-    now.
+    """ "log entries covered by the snapshot are deleted but entries following the snapshot are
+    still valid and must be retained" (5.1): here nothing is even written, but what it covers is
+    final now.
     """
     cluster = lone([1, 1, 2, 2], 2)
     effects = cluster.receive(1, 2, chunk(2, 3, 2, 0, 1, b"s"))
@@ -239,8 +239,7 @@ def test_too_large_a_snapshot_is_refused() -> None:
     )
 
 
-# ---- journals
-# --------------------------------------------------------------------------------------------------------
+# ---- journals ----
 
 
 def test_journal_rewritten_is_the_same_journal() -> None:

@@ -77,8 +77,7 @@ class World:
         for id_ in reversed(self.first.voters):
             self.found(id_)
 
-    # ---- processes
-    # ---------------------------------------------------------------------------------------------------
+    # ---- processes ----
 
     def found(self, id_: NodeId) -> None:
         member = self.members[id_] = Member(id_)
@@ -185,8 +184,7 @@ class World:
         elif member.raft is not None:
             self.checker.did(member.raft, effect)
 
-    # ---- network
-    # -----------------------------------------------------------------------------------------------------
+    # ---- network ----
 
     def _push(
         self, time_s: float, to: NodeId, sender: NodeId | None, message: RaftMessage | None
@@ -206,8 +204,7 @@ class World:
             )
             self._push(self.now_s + delay_s, to, sender, message)
 
-    # ---- time
-    # --------------------------------------------------------------------------------------------------------
+    # ---- time ----
 
     def step(self) -> bool:
         """The next thing in the heap. False when there is none."""
@@ -250,8 +247,7 @@ class World:
     def alive(self) -> list[Member]:
         return [member for member in self.members.values() if member.raft is not None]
 
-    # ---- chaos
-    # -------------------------------------------------------------------------------------------------------
+    # ---- chaos ----
 
     def disturb(self) -> None:
         """Maybe let something go wrong, or somebody want something."""
@@ -395,8 +391,7 @@ class World:
         self.start(self.members[fresh])
         return config_of(voters, learners | {fresh})
 
-    # ---- the end
-    # -----------------------------------------------------------------------------------------------------
+    # ---- the end ----
 
     def finish(self, seconds: float = 30.0) -> None:
         """Heal everything: within `seconds` a new proposal is committed by every member of the

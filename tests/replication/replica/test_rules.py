@@ -23,8 +23,7 @@ def has(
     return Surveyed(node.incarnation, 1, last_term, last_index, led, final)
 
 
-# ---- choice
-# ------------------------------------------------------------------------------------------------------------
+# ---- choice ----
 
 AGES = {PeerId(node.peer): 100.0 - number for number, node in enumerate((A, B, C, D, E))}
 
@@ -51,8 +50,7 @@ def test_an_age_in_the_future_counts_as_just_started_and_garbage_too() -> None:
     assert placement.started_s(b"", 100.0) == placement.started_s(b"\xff\x00", 100.0) == 100.0
 
 
-# ---- the survey
-# --------------------------------------------------------------------------------------------------------
+# ---- the survey ----
 
 FIVE = config_of([A, B, C, D, E])
 
@@ -112,8 +110,7 @@ def test_exactly_one_of_those_who_see_each_other_opens() -> None:
     assert sorted(step.value for step in steps) == ["follow", "open"]
 
 
-# ---- meetings
-# ----------------------------------------------------------------------------------------------------------
+# ---- meetings ----
 
 ROOT = Branch()
 ONE = Branch(b"1", (b"",), 2, 7)

@@ -76,8 +76,7 @@ def ranges(job_state: JobState, stage: int = 0) -> list[tuple[int, int, Any]]:
     return [(one.lo, one.hi, one.result) for one in job_state.stages[stage].results.all()]
 
 
-# ---- the twin
-# --------------------------------------------------------------------------------------------------------
+# ---- the twin ----
 
 
 class Twin:
@@ -339,8 +338,7 @@ TestJobStateTwin = JobStateTwin.TestCase
 TestJobStateTwin.settings = settings(deadline=None, max_examples=60, stateful_step_count=40)
 
 
-# ---- scenarios
-# -------------------------------------------------------------------------------------------------------
+# ---- scenarios ----
 
 
 @pytest.mark.long

@@ -101,8 +101,7 @@ async def send_batch(helper: Helper) -> Completed:
     return batch
 
 
-# ---- the victim
-# ------------------------------------------------------------------------------------------------------
+# ---- the victim ----
 
 
 async def test_thief_gets_about_half_from_the_tail_with_all_it_needs(make: Make) -> None:
@@ -428,8 +427,7 @@ async def test_ranges_that_come_back_before_the_word_that_they_had_arrived(make:
     assert [each.remote.granter.held() for each in team.thieves] == [[], [], []]
 
 
-# ---- the thief
-# -------------------------------------------------------------------------------------------------------
+# ---- the thief ----
 
 
 async def given(team: Team) -> Give:
@@ -534,8 +532,7 @@ async def test_messages_that_only_the_leader_may_send(make: Make) -> None:
         team.thieves[0].remote.handle(LEADER.id, Poke(JOB))
 
 
-# ---- completions
-# -----------------------------------------------------------------------------------------------------
+# ---- completions ----
 
 
 async def stolen(team: Team) -> Helper:
@@ -746,8 +743,7 @@ async def test_prints_are_limited_and_what_is_lost_is_counted(make: Make) -> Non
     assert sum(message.dropped_bytes for message in printed) == 6 * (budget // 4)
 
 
-# ---- claims, drops, losses
-# -------------------------------------------------------------------------------------------
+# ---- claims, drops, losses ----
 
 
 async def test_stale_heartbeat_does_not_take_a_grant_away(make: Make) -> None:

@@ -101,8 +101,7 @@ def opened(message: Completed) -> Completion:
     return open_signed(message.signed, COMPLETION_DOMAIN, Completion)[1]
 
 
-# ---- what is finished
-# ------------------------------------------------------------------------------------------------
+# ---- what is finished ----
 
 
 async def test_reports_name_the_arguments_they_were_made_from(job: Handover) -> None:
@@ -227,8 +226,7 @@ async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handov
     assert [completion.number for completion in collected] == [1, 2]
 
 
-# ---- what is held
-# ----------------------------------------------------------------------------------------------------
+# ---- what is held ----
 
 
 async def test_claims_go_to_the_new_leader_at_once(job: Handover) -> None:
@@ -333,8 +331,7 @@ async def test_what_was_offered_and_refused_is_run_when_it_is_granted(job: Hando
     assert job.queued() == [TaskRange(0, 5, 10)]
 
 
-# ---- what others get
-# -------------------------------------------------------------------------------------------------
+# ---- what others get ----
 
 
 async def test_stage_not_declared_anew_is_given_only_to_who_knows_it(job: Handover) -> None:
@@ -372,8 +369,7 @@ async def test_grant_of_the_earlier_leader_comes_too_late(job: Handover) -> None
     assert not job.thief.remote.held()
 
 
-# ---- what is declared in another way
-# --------------------------------------------------------------------------------
+# ---- what is declared in another way ----
 
 
 async def running(job: Handover) -> FakeChild:

@@ -94,8 +94,7 @@ def taken(reuse: list[Reuse]) -> list[tuple[int, int, int, int]]:
     return [(one.lo, one.hi, one.result.stage, one.source_first) for one in reuse]
 
 
-# ---- stages
-# ----------------------------------------------------------------------------------------------------------
+# ---- stages ----
 
 
 def test_stage_goes_on_with_the_recorded_one_of_its_first_segment() -> None:
@@ -127,8 +126,7 @@ def test_stage_that_was_opened_and_no_more_is_gone_on_with() -> None:
     assert open_(RecordMatcher(fold(opened(0))), segment(1)) == 0
 
 
-# ---- maps
-# ------------------------------------------------------------------------------------------------------------
+# ---- maps ----
 
 
 def test_map_segment_declared_alike_has_its_results() -> None:
@@ -206,8 +204,7 @@ def test_items_of_a_map_do_not_match_elsewhere() -> None:
     assert declare(replay, 0, 5, 2, data) == Verdict(False)
 
 
-# ---- calls
-# -----------------------------------------------------------------------------------------------------------
+# ---- calls ----
 
 
 def test_calls_cut_elsewhere_match_item_by_item() -> None:
@@ -310,8 +307,7 @@ def test_arguments_that_can_not_be_had_match_nothing(data: bytes | None) -> None
     assert declare(replay, 0, 0, 2, segment(2, 1)).reuse == []
 
 
-# ---- order
-# -----------------------------------------------------------------------------------------------------------
+# ---- order ----
 
 
 def test_results_come_in_recorded_order_wherever_they_are_now() -> None:

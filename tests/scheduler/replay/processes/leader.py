@@ -195,8 +195,7 @@ class Run:
         self.status = driver.status
         self.stdout, self.stderr = (folder / "stdout").read_text(), (folder / "stderr").read_text()
 
-    # ---- what children say
-    # -------------------------------------------------------------------------------------------
+    # ---- what children say ----
 
     def _take(self, child: Child, message: Any, body: bytes) -> bool:
         """A frame of a session's; False if it is a worker's."""
@@ -311,8 +310,7 @@ class Run:
             old + new,
         )
 
-    # ---- results
-    # -----------------------------------------------------------------------------------------------------
+    # ---- results ----
 
     def _deliver(self) -> None:
         """Give the driver what is on record: unordered results in their order, ordered ones at
@@ -350,8 +348,7 @@ class Run:
                     stage.maker, wire.Result(stage.number, lo, hi, "", lo - ready.first), ready.body
                 )
 
-    # ---- workers
-    # -----------------------------------------------------------------------------------------------------
+    # ---- workers ----
 
     async def _serve_worker(self, nursery: trio.Nursery) -> None:
         child = await self._processes.start_worker()
