@@ -1,10 +1,11 @@
-"""Measure the journals of jobs' logs on this machine's disk.
+"""Measures how fast this machine's disk writes journals, the files that hold jobs' logs.
 
     python benchmarks/journal.py [--folder DIR] [--seconds 2]
 
-Each line is a number of jobs, each of which writes a record and waits for it before the next, and a
-record's size: writes per second, how long one took, and the processor time it cost. Next to it the
-same disk's plain `write` and `fsync`, one after the other, as ratios travel better than figures.
+Each line of output covers one number of jobs and one record size. Every job writes a record and
+waits for it to reach the disk before writing the next. The line shows the writes per second, and
+the latency and processor time of a write. It also shows the rate of a plain loop of `write` and
+`fsync` on the same disk, because ratios are more comparable between machines than absolute rates.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ from grid.storage.blobs.disk import RealDisk
 ME = NodeId(Identity(b"b" * 32).id)
 INFO = ReplicaInfo(b"j" * 32, Branch(), ME, SignedSpec(b"spec", b"s" * 64, ()))
 CASES = ((1, 200), (10, 200), (100, 200), (1, 64 << 10), (10, 64 << 10))
-"""Jobs, bytes of a record."""
+"""Pairs of the number of jobs and the size of a record in bytes."""
 
 
 def plain(folder: Path, size: int, seconds: float) -> float:
-    """Return how many writes with an fsync each the disk takes per second."""
+    """Return the rate per second of a plain loop of `write` and `fsync`."""
     data, count = bytes(size), 0
     fd = os.open(folder / "plain", os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
@@ -48,7 +49,7 @@ def plain(folder: Path, size: int, seconds: float) -> float:
 
 
 async def measure(folder: Path, jobs: int, size: int, seconds: float) -> tuple[list[float], float]:
-    """Return how long each write took, and the processor time of all."""
+    """Return the duration of each write, and the total processor time."""
     disk = RealDisk()
     journals = [await Journal.create(folder / str(number), INFO, disk) for number in range(jobs)]
     data, times_s = os.urandom(size), []
@@ -89,7 +90,7 @@ def main() -> None:
     parser.add_argument(
         "--folder", type=Path, default=Path.cwd(), help="where to write (its disk is measured)"
     )
-    parser.add_argument("--seconds", type=float, default=2.0, help="for each line")
+    parser.add_argument("--seconds", type=float, default=2.0, help="duration of each measurement")
     options = parser.parse_args()
     print("jobs  record B  writes/s  ms p50    p99  CPU us  plain/s  ratio")
     with tempfile.TemporaryDirectory(dir=options.folder, prefix=".journal-") as name:

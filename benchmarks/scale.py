@@ -1,14 +1,19 @@
-"""How our cost grows with tasks, bytes, peers and workers: `grid submit` to running peers of this
-machine.
+"""Measures how the grid scales with the number of tasks, bytes, peers and workers.
 
     python -m benchmarks scale [--only tasks|submits|bytes|peers|workers …] [--small] [--json FILE]
         [--plot FILE.svg]
 
-tasks: trivial ones through map, 1e3 to 1e7, the leader's peak memory beside; submits: the same one
-by one, to 1e6; bytes: the same total in arguments and results of 4 B to 64 MiB, there and back;
-peers: 1 to 16 of one worker; workers: 1 to 32 of one peer, both with tasks that sleep, so that this
-machine's cores aren't the limit. Settings are those of the rivals' `grid`: two peers more keep the
-ledger (not where peers are counted).
+Each job is sent with `grid submit` to peers that run on this machine. There are five curves:
+
+- tasks: 1e3 to 1e7 trivial tasks through `map`, with the leader's peak memory.
+- submits: up to 1e6 trivial tasks, submitted one by one.
+- bytes: a fixed total of data, sent as arguments and returned as results of 4 B to 64 MiB each.
+- peers: 1 to 16 peers with one worker each.
+- workers: one peer with 1 to 32 workers.
+
+The last two curves use tasks that sleep, so that this machine's cores aren't the limit. The setup
+is that of the engine `grid` in `benchmarks.rivals`, in which two extra peers replicate the job's
+log. The curve "peers" has no extra peers.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ KINDS = ("tasks", "submits", "bytes", "peers", "workers")
 
 @dataclass
 class Curve:
-    """`points`: x, and what was measured there."""
+    """The results of one series. Each item of `points` is an x value and its measurements."""
 
     kind: str
     across: str
@@ -44,14 +49,14 @@ class Curve:
 
 
 class Scale:
-    """The program."""
+    """Measures the curves."""
 
     def __init__(self, small: bool, workers: int) -> None:
         self.small = small
         self.workers = workers
 
     def ask(self, measure: str, params: dict[str, Any]) -> dict[str, Any]:
-        """In a process of its own: what came before must not be seen in what comes after."""
+        """Run one measurement in a new process, so that earlier measurements can't affect it."""
         with Session("grid", self.workers) as session:
             reply = session.ask(measure, measure, params, WITHIN_S)
             if "values" not in reply:
@@ -60,7 +65,7 @@ class Scale:
         return values
 
     def tasks(self) -> Curve:
-        """Through map."""
+        """Measure maps of increasing length."""
         counts = [10**power for power in range(3, 5 if self.small else 8)]
         values = self.ask("tasks", {"counts": counts})
         points = [
@@ -72,7 +77,7 @@ class Scale:
         )
 
     def submits(self) -> Curve:
-        """One by one."""
+        """Measure increasing numbers of tasks that are submitted one by one."""
         counts = [10**power for power in range(3, 4 if self.small else 7)]
         values = self.ask("submit_counts", {"counts": counts})
         return Curve(
@@ -83,7 +88,7 @@ class Scale:
         )
 
     def bytes(self) -> Curve:
-        """There and back."""
+        """Measure arguments and results of increasing size."""
         sizes = (
             [4, 1 << 10, 64 << 10]
             if self.small
@@ -98,19 +103,19 @@ class Scale:
         return Curve("bytes", "bytes", {"s_per_task": "s/task", "mb_s": "MB/s each way"}, points)
 
     def peers(self) -> Curve:
-        """Of one worker each."""
+        """Measure increasing numbers of peers with one worker each."""
         return self.sleeping(
             "peers", [(nodes, nodes, 1) for nodes in (NODES[:2] if self.small else NODES)]
         )
 
     def workers_of_one(self) -> Curve:
-        """Of one peer."""
+        """Measure increasing numbers of workers on one peer."""
         return self.sleeping(
             "workers", [(slots, 1, slots) for slots in (SLOTS[:2] if self.small else SLOTS)]
         )
 
     def sleeping(self, kind: str, layouts: Sequence[tuple[int, int, int]]) -> Curve:
-        """Efficiency of sleeps, and how soon all are busy."""
+        """Measure the efficiency of sleeping tasks, and the time until all workers are busy."""
         points: list[tuple[int, dict[str, float]]] = []
         for x, nodes, slots in layouts:
             params = {
@@ -127,7 +132,7 @@ class Scale:
 
 
 def table(curve: Curve) -> str:
-    """For people."""
+    """Format a curve as a text table."""
     lines = [(curve.across, *curve.columns.values())]
     for x, values in curve.points:
         cells = ("-" if key not in values else shown(values[key]) for key in curve.columns)
@@ -136,12 +141,12 @@ def table(curve: Curve) -> str:
 
 
 def shown(value: float) -> str:
-    """Enough digits."""
+    """Format a number, with more decimal places if it is small."""
     return number(value, 0 if value >= 1000 else 3 if value >= 0.01 else 6)
 
 
 def plot(curves: Sequence[Curve], path: Path) -> None:
-    """A panel a curve: its first column."""
+    """Draw one panel for each curve, and save the figure at `path`."""
     importlib.import_module("matplotlib").use("Agg")
     pyplot: Any = importlib.import_module("matplotlib.pyplot")
     figure, axes = pyplot.subplots(1, len(curves), figsize=(4 * len(curves), 3.4), squeeze=False)
@@ -167,9 +172,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     )
     parser.add_argument("--only", nargs="+", choices=KINDS, default=list(KINDS))
     parser.add_argument(
-        "--workers", type=int, default=2, help="of the peer that has them (default 2)"
+        "--workers", type=int, default=2, help="workers of the peer that runs tasks (default 2)"
     )
-    parser.add_argument("--small", action="store_true", help="tiny sizes, to see that all works")
+    parser.add_argument("--small", action="store_true", help="use tiny sizes, as a smoke test")
     parser.add_argument("--json", type=Path, metavar="FILE")
     parser.add_argument(
         "--plot", type=Path, metavar="FILE", help="draw the curves (needs matplotlib)"

@@ -75,7 +75,7 @@ JobArgument = Annotated[
     str,
     typer.Argument(metavar="JOB", help=_JOB_HELP, show_default=False, autocompletion=_complete_job),
 ]
-_LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or the grid's newest job if there is none."
+_LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
 LastJob = Annotated[
     str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
 ]

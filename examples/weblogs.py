@@ -1,4 +1,4 @@
-"""Compressed web logs to a CSV file: requests, errors and the most wanted pages of each log.
+"""Summarizes compressed web logs as CSV: each log's requests, errors and most requested pages.
 
     grid submit weblogs.py           # leaves report.csv
 

@@ -1,4 +1,7 @@
-"""The commands. Each failure is listed with the command that replays it."""
+"""The command line of the simulator. Each failure is listed with the command that replays it.
+
+A world is one simulated grid, which is determined by a scenario and a seed.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,17 @@ app = typer.Typer(
 
 FAILURES_SHOWN_MAX = 50
 LINES_SHOWN_MAX = 3
-"""Of a failure's first violation."""
+"""The number of lines that are shown of a failed world's first violation."""
 BATCH = 4
-"""Worlds a worker runs for one order."""
+"""The number of worlds that are handed to a worker process at once."""
 BATCHES_MAX = 100
-"""Per worker process; it grows, so new ones take over (python/cpython#115634)."""
+"""The number of batches per worker process. A worker's memory grows, so the workers are then
+replaced (see also python/cpython#115634).
+"""
 
 
 def replay(name: str, seed: int) -> str:
-    """The command that runs this world again."""
+    """Return the command that runs a world again."""
     return f"python -m simulations run {name} --seed {seed}"
 
 
@@ -40,7 +45,7 @@ def run(
     seed: Annotated[int, typer.Option()] = 1,
     trace: Annotated[bool, typer.Option("--trace", help="Print every event.")] = False,
 ) -> None:
-    """Run one world and say what was wrong. `scale` runs two and compares their load."""
+    """Run one world and print its violations. The scenario `scale` compares the load of two."""
     if name == "scale":
         found = scale.compare(seed)
         for figures in found:
@@ -67,7 +72,7 @@ def swarm(
     seeds: Annotated[str, typer.Option(metavar="A..B", help="Both included.")] = "1..100",
     processes: Annotated[int, typer.Option(help="0: as many as there are cores.")] = 0,
 ) -> None:
-    """Run many worlds, list those that failed."""
+    """Run many worlds, and list those that failed."""
     first, _, last = seeds.partition("..")
     names = scenario.names(swarm=True) if name == "all" else [name]
     orders = [(each, seed) for seed in range(int(first), int(last or first) + 1) for each in names]
@@ -125,7 +130,7 @@ def _failure(report: world.Report) -> str:
 
 
 def reports(orders: list[tuple[str, int]], processes: int) -> Iterator[world.Report]:
-    """Run them all, on so many processes; reports come as they are done."""
+    """Run a world for each (scenario, seed) in `orders`, and yield the reports as they arrive."""
     if processes == 1 or len(orders) == 1:
         yield from (run_order(order) for order in orders)
         return
@@ -143,12 +148,12 @@ def reports(orders: list[tuple[str, int]], processes: int) -> Iterator[world.Rep
 
 
 def run_orders(orders: list[tuple[str, int]]) -> list[world.Report]:
-    """In a worker."""
+    """Run a batch of worlds in a worker process."""
     return [run_order(order) for order in orders]
 
 
 def run_order(order: tuple[str, int]) -> world.Report:
-    """One world."""
+    """Run the world of one (scenario, seed) pair."""
     name, seed = order
     return world.run(scenario.load(name), seed)
 

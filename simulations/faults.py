@@ -1,8 +1,9 @@
-"""What befalls a world: processes of faults, each a coroutine that acts until it is cancelled.
+"""The faults that a simulation injects. Each is a coroutine that acts until it is cancelled.
 
-Options are a scenario's; times are seconds or distributions of them (`simulations.chance`). Rules:
-what a fault began it ends itself, or `heal` does; who is hit is drawn from the fault's own
-generator, among those that are up.
+A scenario sets each fault's options, which the docstrings below name in backticks. Times are
+seconds, or distributions of seconds (see `simulations.chance`). A fault undoes its own effects, or
+else `heal` undoes them. Each fault picks its victims from the running hosts, with its own random
+generator.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ Kind = Callable[["Fault"], Awaitable[None]]
 
 
 class Fault:
-    """One process of faults in a world."""
+    """The options and the random generator of one source of faults."""
 
     def __init__(self, scene: Scene, number: int, options: dict[str, Any]) -> None:
         self.scene = scene
@@ -34,16 +35,16 @@ class Fault:
         self.options = options
 
     def draw(self, name: str, default: Any) -> float:
-        """An option that is a distribution."""
+        """Return a sample from the distribution in the option `name`."""
         return draw(self.rng, self.options.get(name, default))
 
     def chance(self, name: str, default: float = 0.0) -> bool:
-        """An option that is a chance."""
+        """Return True with the probability in the option `name`."""
         return self.rng.random() < float(self.options.get(name, default))
 
     @property
     def up(self) -> list[Host]:
-        """Hosts whose peers run."""
+        """The hosts whose peers are running."""
         return [
             host
             for host in self.scene.hosts
@@ -51,7 +52,11 @@ class Fault:
         ]
 
     def victim(self) -> Host | None:
-        """Whom `who` means now: "any", "leader", "helper", "submitter", or a host's number."""
+        """Pick a running host that matches the option `who`, or return None if there is none.
+
+        `who` is "any", "leader", "helper" (a host that leads no job), "submitter", or a host's
+        number.
+        """
         who = self.options.get("who", "any")
         hosts = self.up
         if isinstance(who, int):
@@ -65,7 +70,10 @@ class Fault:
         return self.rng.choice(hosts) if hosts else None
 
     async def rounds(self, act: Callable[[], Awaitable[None]]) -> None:
-        """`act` `count` times (0: for ever), first after `first`, then every `every` seconds."""
+        """Call `act` after `first` seconds, and then at intervals of `every` seconds.
+
+        The option `count` limits the number of calls, unless it is 0.
+        """
         await trio.sleep(self.draw("first", ["uniform", 2.5, 8]))
         left = int(self.options.get("count", 0)) or 1 << 30
         async with trio.open_nursery() as nursery:
@@ -75,7 +83,10 @@ class Fault:
                 await trio.sleep(self.draw("every", ["exp", 8]))
 
     async def down(self, host: Host, back_s: float) -> None:
-        """Kill a host's peer, or its machine; start it again later (back_s < 0: `heal` does)."""
+        """Kill a host's peer or cut its power, and restart the host after `back_s` seconds.
+
+        If `back_s` is negative, the restart is left to the caller or to `heal`.
+        """
         power = self.chance("power", 0.3)
         with trio.CancelScope(shield=True):
             await host.kill(power=power)
@@ -87,7 +98,9 @@ class Fault:
             self.start(host)
 
     def damage(self, host: Host) -> None:
-        """Spoil what is on the disk of a machine that is down: a bit of a journal, or all of it."""
+        """Damage the disk of a stopped host, by flipping one bit or by deleting all written
+        files.
+        """
         paths = sorted(path for path, inode in host.disk.names.items() if inode.seen)
         if not paths:
             return
@@ -107,14 +120,17 @@ class Fault:
 
 
 def leads(host: Host) -> bool:
-    """Whether its peer leads a job that is not final."""
+    """Return whether the host's peer leads a job that has no outcome yet."""
     return host.peer is not None and any(
         lead.output.outcome is None for lead in host.peer.jobs.led.values()
     )
 
 
 async def kill(fault: Fault) -> None:
-    """Peers are killed: `who`, `every`, `back`, and the chances `power` and `damage`."""
+    """Kill peers, and restart each after `back` seconds.
+
+    `power` is the probability of a power cut, and `damage` that of damage to the disk.
+    """
 
     async def act() -> None:
         host = fault.victim()
@@ -125,7 +141,10 @@ async def kill(fault: Fault) -> None:
 
 
 async def churn(fault: Fault) -> None:
-    """Every host comes and goes as a fit has it: `model`, `hour_s` (seconds per hour)."""
+    """Stop and restart every host, with uptimes and downtimes drawn from the named `model`.
+
+    The model's times are in hours, and `hour_s` is the number of simulated seconds per hour.
+    """
     up_h, down_h = MODELS[fault.options["model"]]
     hour_s = float(fault.options.get("hour_s", 5.0))
 
@@ -142,7 +161,10 @@ async def churn(fault: Fault) -> None:
 
 
 async def preempt(fault: Fault) -> None:
-    """Spot machines go after `notice` seconds, leaving if they can; others replace them."""
+    """Preempt hosts like spot instances, and restart each after `back` seconds.
+
+    A host gets `notice` seconds to leave the grid before its power is cut.
+    """
 
     async def act() -> None:
         host = fault.victim()
@@ -160,8 +182,11 @@ async def preempt(fault: Fault) -> None:
 
 
 async def partition(fault: Fault) -> None:
-    """The network splits: `shape` "halves", "one" (a host, `who`, from all others) or "link" (one
-    between two hosts), `one_way` (chance), `last` seconds."""
+    """Split the network for `last` seconds.
+
+    `shape` is "halves" (two random groups), "one" (the host `who` is isolated) or "link" (two hosts
+    can't reach each other). `one_way` is the probability that only one direction is cut.
+    """
 
     async def act() -> None:
         scene = fault.scene
@@ -192,7 +217,7 @@ async def partition(fault: Fault) -> None:
 
 
 async def rolling(fault: Fault) -> None:
-    """All hosts are restarted in turn, politely (`grid leave`) or not (chance `rude`)."""
+    """Restart all hosts in turn. Each leaves cleanly, or is killed with the probability `rude`."""
     await trio.sleep(fault.draw("first", ["uniform", 2.5, 5]))
     while True:
         for host in fault.scene.hosts:
@@ -208,7 +233,10 @@ async def rolling(fault: Fault) -> None:
 
 
 async def poweroff(fault: Fault) -> None:
-    """All machines lose power at once; all but `stays_off` come back, `stagger` s apart."""
+    """Cut the power of all hosts at once, and later restart them `stagger` seconds apart.
+
+    `stays_off` is the number of hosts that are not restarted.
+    """
 
     async def act() -> None:
         scene = fault.scene
@@ -229,7 +257,10 @@ async def poweroff(fault: Fault) -> None:
 
 
 async def disk(fault: Fault) -> None:
-    """A disk is slow or fails for a while: chances `stall` and `failure`, `stall_s`."""
+    """Make a disk slow or faulty for `last` seconds.
+
+    `stall` and `failure` are probabilities, and `stall_s` is the length of a stall.
+    """
 
     async def act() -> None:
         host = fault.victim()
@@ -261,8 +292,10 @@ async def clock(fault: Fault) -> None:
 
 
 async def suspend(fault: Fault) -> None:
-    """A machine's tasks stand still for `last` seconds, workers and all; the clocks go on. It has
-    no network meanwhile, nor for `offline` seconds more.
+    """Freeze a host and its workers for `last` seconds, while its clocks keep running.
+
+    If `offline` is set, the host is also cut off from the network until that many seconds after it
+    resumes.
     """
 
     async def act() -> None:
@@ -287,7 +320,7 @@ async def suspend(fault: Fault) -> None:
 
 
 async def flap(fault: Fault) -> None:
-    """One host is killed again and again as soon as it is back: `stay`, `back` seconds."""
+    """Repeatedly kill one host, which is down for `back` seconds and then up for `stay` seconds."""
     host = fault.rng.choice(fault.scene.hosts)
     await trio.sleep(fault.draw("first", ["uniform", 2.5, 5]))
     while True:
@@ -298,7 +331,7 @@ async def flap(fault: Fault) -> None:
 
 
 async def children(fault: Fault) -> None:
-    """A worker process dies, never so often with one task that the task would be blamed."""
+    """Kill worker processes, but never so often during one task that the task would fail."""
     deaths: Counter[tuple[int, int]] = Counter()
 
     async def act() -> None:
@@ -314,7 +347,7 @@ async def children(fault: Fault) -> None:
 
 
 async def slow(fault: Fault) -> None:
-    """A machine is `factor` times as slow for `last` seconds."""
+    """Slow a host down by `factor` for `last` seconds."""
 
     async def act() -> None:
         host = fault.victim()
@@ -347,7 +380,7 @@ async def unable(fault: Fault) -> None:
 
 
 async def link(fault: Fault) -> None:
-    """From the start on, the links of `hosts` (numbers) are others: `bytes_per_s`, `latency_s`."""
+    """Permanently set `bytes_per_s` or `latency_s` on all links of the hosts numbered `hosts`."""
     names = [host.name for host in fault.scene.hosts]
     options: dict[str, Any] = {
         name: value for name, value in fault.options.items() if name != "hosts"
@@ -360,9 +393,11 @@ async def link(fault: Fault) -> None:
 
 
 async def point(fault: Fault) -> None:
-    """Whoever comes by one named point of the ledger, the vote or the journal dies there: `count`
-    times, each time after having let up to `skip` pass. The point is the world's seed's, so that a
-    swarm goes through all of them."""
+    """Crash hosts when they reach one of the named steps in `POINTS`.
+
+    There are `count` crashes, and before each the step is passed safely up to `skip` times. The
+    simulation's seed selects the step, so a series of seeds covers all steps.
+    """
     scene = fault.scene
     chosen = POINTS[scene.seed % len(POINTS)]
     scene.trace.add("point", chosen.replace(" ", "-"))
@@ -387,7 +422,8 @@ async def point(fault: Fault) -> None:
 
     skip = fault.rng.randint(0, int(fault.options.get("skip", 30)))
     if any(name in chosen for name in ("founding", "create", "open")):
-        skip = fault.rng.randint(0, 2)  # passed a few times in all
+        # These steps are reached only a few times in a whole run.
+        skip = fault.rng.randint(0, 2)
     scene.dies_at = reached
     async with trio.open_nursery() as nursery:
         while True:
@@ -414,7 +450,7 @@ POINTS: tuple[str, ...] = (
     *(f"before {each.value}" for each in Point if each.value.startswith("send")),
     *JOURNAL_POINTS,
 )
-"""Every persist and send point of the log and the vote, every step of the journal."""
+"""The steps at which `point` can crash a host: Raft's writes and sends, and the journal's steps."""
 
 KINDS: dict[str, Kind] = {
     each.__name__: each
@@ -439,11 +475,11 @@ KINDS: dict[str, Kind] = {
 
 
 FREEZES = frozenset({"suspend"})
-"""Kinds that stop a host's tasks."""
+"""The kinds of fault that freeze a host's tasks."""
 
 
 async def heal(scene: Scene) -> None:
-    """All faults end, except that wall clocks stay as wrong as they are."""
+    """End all faults. Wall clocks that have jumped are not corrected."""
     scene.trace.add("heal")
     scene.network.heal()
     for host in scene.hosts:

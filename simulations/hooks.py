@@ -1,4 +1,4 @@
-"""Where a world listens to messages and released bytes. Put in place for one run."""
+"""Patches the product for one simulation, to trace and check its messages, logs and output."""
 
 from __future__ import annotations
 
@@ -35,12 +35,14 @@ SMALL: list[tuple[Any, str, Any]] = [
     (base, "LOG_BYTES_SNAPSHOT", 4 << 10),
     (log, "LOG_TRAIL_BYTES_MAX", 1 << 10),
 ]
-"""The core's bounds where `small_batches` is asked for."""
+"""The lower Raft limits that apply if the scenario sets `small_batches`."""
 NAMES: dict[bytes, str] = {
     bytes((kind.__struct_config__.tag,)): kind.__name__ for kind in get_args(AnyMessage)
 }
 ARRAY_16 = b"\xdc"
-"""Msgpack's array with a count of two bytes; shorter ones have it in their first."""
+"""The first byte of a msgpack array whose length follows in two bytes. A shorter array encodes its
+length within the first byte.
+"""
 
 
 _real_sign_open = identity.crypto_sign_open  # type: ignore[attr-defined]
@@ -48,7 +50,7 @@ _real_sign_open = identity.crypto_sign_open  # type: ignore[attr-defined]
 
 @lru_cache(maxsize=4096)
 def _sign_open(signed: bytes, public: bytes) -> bytes:
-    """All peers of a world share one process: a signature found good is not checked again."""
+    """Verify a signature. All simulated peers share this cache, so each is verified only once."""
     opened: bytes = _real_sign_open(signed, public)
     return opened
 
@@ -56,17 +58,17 @@ def _sign_open(signed: bytes, public: bytes) -> bytes:
 CHEAP: list[tuple[Any, str, Any]] = [
     (identity, "crypto_sign_open", _sign_open),
 ]
-"""Pure functions that remember."""
+"""The pure functions that are replaced with cached versions, for speed."""
 
 
 def _name(message: bytes) -> str:
-    """The type that its tag names: the first item of its array."""
+    """Return the name of an encoded message's type, from the tag in the first item of its array."""
     at = 1 if message[:1] < ARRAY_16 else 3
     return NAMES.get(message[at : at + 1], "?")
 
 
 class Faults(logging.Handler):
-    """What a peer logs as an error is one: nothing here may surprise it."""
+    """Turns every error that a peer logs into a violation, since peers must handle all faults."""
 
     def __init__(self, scene: Scene) -> None:
         super().__init__(logging.ERROR)
@@ -84,7 +86,7 @@ class Faults(logging.Handler):
 
 @contextlib.contextmanager
 def installed(scene: Scene, checks: Checks) -> Iterator[None]:
-    """Trace and check."""
+    """Install the tracing and checking hooks for the duration of the block."""
     on_message, on_request = MessageRouter.on_message, MessageRouter.on_request
     write_at, hold, sweep = JobOutput.write_at, JobOutput.hold, Scheduler.sweep
     names: dict[bytes, str] = {}
@@ -161,7 +163,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
 
 
 def _ledger(scene: Scene) -> list[tuple[Any, str, Any]]:
-    """What the ledger's checkers are told."""
+    """Return the patches that report each replication step to the checkers in `ledger.py`."""
     groups = scene.groups
     init, do, write, handle = Replica.__init__, RaftLoop._do, Journal.write, Raft.handle
     applied, restored, took_over = HostedJobs.applied, HostedJobs.restored, HostedJobs.took_over

@@ -1,18 +1,17 @@
-"""Checkers of the jobs' replicated logs: told of every step of every member, of all groups, in the
-order of the world's events.
+"""Checks the jobs' replicated logs, by observing every step of every Raft member in a simulation.
 
-- The consensus core's own properties (`simulations.raft_check`): one leader a term, one vote a
-  term, nothing committed that is not on a majority's disks, nothing committed ever lost or
-  replaced. What a power cut left of a write that was under way is found out when the member starts
-  again: any first part of it.
-- Events: every member of a branch is told the same events in the same order; whoever takes over
-  knows every event that any member was ever told; one leader an epoch in a branch; one outcome a
-  branch.
-- A founding that no majority took in is given up and made again with other members: a group of its
-  own, of which nothing may have come and nothing may come.
+- Raft's own guarantees are checked by `simulations.raft_check`. A term has at most one leader, and
+  a member votes at most once in it. A committed entry is on a majority's disks, and is never lost
+  or replaced. A power cut may preserve any prefix of an unfinished write, and the checker
+  determines that prefix when the member restarts.
+- A branch is one history of a job's log. All members of a branch apply the same events in the same
+  order. A new leader knows every event that any member has applied. A branch has at most one leader
+  in each epoch (Raft term), and one outcome.
+- If no majority joins a newly founded group, the group is abandoned and founded again with other
+  members. The abandoned group must never have a leader or apply an event.
 
-Rules: one `Groups` a world; a breach is a violation of the world and never reaches the code that is
-watched.
+Each simulation has one `Groups` object. A failed check is recorded as a violation, and is never
+raised into the code under test.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
 
 
 class Group:
-    """One branch of one job, from one founding."""
+    """The observed state of the Raft group for one branch of one job."""
 
     def __init__(self) -> None:
         self.checker = Checker()
@@ -43,24 +42,27 @@ class Group:
         self.leaders: dict[int, str] = {}
         self.output: dict[int, int] = {1: 0, 2: 0}
         self.outcome: bytes | None = None
-        self.base: bytes | None = None  # of a branch: the state that it was opened with
+        # This is the job's state at the start of the branch, or None for the root branch.
+        self.base: bytes | None = None
         self.writing: dict[NodeId, list[Record]] = {}
         self.founder: NodeId | None = None
-        # members that nothing had reached when they began
+        # These members had an empty log when they started.
         self.empty: dict[NodeId, tuple[Any, Durable]] = {}
 
 
 class Groups:
-    """All branches of all jobs of a world."""
+    """Checks the Raft groups of all jobs in one simulation."""
 
     def __init__(self, setting: Setting) -> None:
         self.all: dict[tuple[bytes, bytes], Group] = {}
         self._setting = setting
-        self._at: dict[int, tuple[Any, int]] = {}  # id of a replica → (it, events it was told of)
-        self._group_of: dict[int, tuple[Any, Group]] = {}  # id of a core → (it, its group)
+        # This maps `id(replica)` to the replica and the number of events that it has applied.
+        self._at: dict[int, tuple[Any, int]] = {}
+        # This maps `id(raft)` to the Raft state machine and its group.
+        self._group_of: dict[int, tuple[Any, Group]] = {}
 
     def group(self, replica: Replica) -> Group:
-        """Its group."""
+        """Return the group of the replica's job and branch."""
         return self.all.setdefault((bytes(replica.job), bytes(replica.branch.name)), Group())
 
     def _bad(self, what: object) -> None:
@@ -69,7 +71,7 @@ class Groups:
     # ---- the consensus core ----
 
     def began(self, replica: Replica, durable: Durable, founds: bool) -> None:
-        """A member is here, from its journal or as the founder of a group."""
+        """Record that a member has started, either from its journal or as a group's founder."""
         group = self.group(replica)
         if founds and group.founder is not None:
             group = self._founded_anew(replica, group)
@@ -88,9 +90,12 @@ class Groups:
             self._bad(violation)
 
     def _founded_anew(self, replica: Replica, before: Group) -> Group:
-        """Return the group that replaces one that was given up. Empty members may be in either."""
+        """Return the group that replaces the abandoned group `before`.
+
+        A member whose log is still empty may belong to either group, so it is added to the new one.
+        """
         if before.leaders or before.events:
-            self._bad(f"{replica!r} is founded anew although it was led before")
+            self._bad(f"{replica!r} is founded again, although its group has had a leader")
         group = self.all[bytes(replica.job), bytes(replica.branch.name)] = Group()
         for node, (raft, durable) in before.empty.items():
             if not (raft.log.last_index or raft.term):
@@ -100,7 +105,9 @@ class Groups:
         return group
 
     def _settle(self, group: Group, node: NodeId, pending: list[Record], durable: Durable) -> None:
-        """A write was under way when the member died: take as much of it as its disk has."""
+        """Tell the checker how much of a write, interrupted by the member's death, reached the
+        disk.
+        """
         pieces: list[Record] = []
         for record in pending:
             if isinstance(record, Appended):
@@ -118,7 +125,7 @@ class Groups:
             return
 
     def decided(self, raft: Any, event: fx.Event, effects: Sequence[fx.Effect]) -> None:
-        """The core's answer to an event."""
+        """Check the effects that a Raft state machine returned for an event."""
         known = self._group_of.get(id(raft))
         if known is not None:
             try:
@@ -127,13 +134,13 @@ class Groups:
                 self._bad(violation)
 
     def writes(self, replica_raft: Any, node: NodeId, persists: Sequence[fx.Persist]) -> None:
-        """These are on their way to the disk."""
+        """Record that a member has begun to write `persists` to its disk."""
         known = self._group_of.get(id(replica_raft))
         if known is not None:
             known[1].writing[node] = [record for effect in persists for record in effect.records]
 
     def did(self, raft: Any, effect: fx.Effect) -> None:
-        """The effect was carried out; a Persist is on the disk."""
+        """Record that an effect was carried out. For a `Persist`, the data is then on the disk."""
         known = self._group_of.get(id(raft))
         if known is None:
             return
@@ -147,13 +154,15 @@ class Groups:
     # ---- events ----
 
     def applied(self, replica: Replica, host: str, event: JobEvent) -> None:
-        """A member is told an event."""
+        """Check an event that a member has applied against the events that other members
+        applied.
+        """
         group = self.group(replica)
         _, at = self._at.get(id(replica), (replica, 0))
         if at < len(group.events):
             if encode((group.events[at],)) != encode((event,)):
                 self._bad(
-                    f"{host} is told {event!r} as event {at}, where others were told {group.events[at]!r}"
+                    f"{host} applied {event!r} as event {at}, but others applied {group.events[at]!r}"
                 )
         else:
             group.events.append(event)
@@ -169,13 +178,13 @@ class Groups:
             elif event.at > group.output[event.fd]:
                 has = group.output[event.fd]
                 self._bad(
-                    f"output is missing: fd {event.fd} has {has} bytes, {host} is told those from {event.at} on"
+                    f"output is missing: fd {event.fd} has {has} bytes, but {host} got offset {event.at}"
                 )
         elif isinstance(event, Ended) and group.outcome is None:
             group.outcome = event.outcome
 
     def restored(self, replica: Replica, host: str) -> None:
-        """A member's state was replaced by a snapshot, which some number of events must make."""
+        """Check that a snapshot which a member loaded matches some prefix of the group's events."""
         group = self.group(replica)
         wanted = encode_state(replica.job_state)
         if replica.branch.name and group.base is None:
@@ -189,28 +198,28 @@ class Groups:
                 return
             if at < len(group.events):
                 state.apply(group.events[at])
-        self._bad(f"{host} was given a state that no number of events makes")
+        self._bad(f"{host} loaded a snapshot that matches no prefix of the events")
 
     def took_over(self, replica: Replica, host: str, term: int) -> None:
-        """A leadership begins."""
+        """Check a member that has just become the leader."""
         group = self.group(replica)
         if self._group_of[id(replica.raft)][1] is not group:
-            self._bad(f"{host} leads epoch {term} of a founding that was given up")
+            self._bad(f"{host} leads epoch {term} of an abandoned group")
         first = group.leaders.setdefault(term, host)
         if first != host:
             self._bad(f"{host} and {first} lead epoch {term}")
         if self._setting.scenario.steady and (term > 1 or replica.branch.name):
-            self._bad(f"{host} leads epoch {term}, though nothing has befallen the leader")
+            self._bad(f"{host} leads epoch {term}, although the first leader had no fault")
         _, at = self._at.get(id(replica), (replica, 0))
         if at < len(group.events) and term == max(group.leaders):
             self._bad(f"{host} leads epoch {term} and knows {at} of {len(group.events)} events")
         self._setting.count("leaderships")
 
     def branches(self, job: str) -> int:
-        """How many histories a job has."""
+        """Return the number of branches that a job has."""
         return sum(1 for name, _ in self.all if name.hex() == job)
 
     def is_final(self, job: bytes, fd: int, end: int) -> bool:
-        """Whether output up to there is in some branch's committed events."""
+        """Return whether some branch has committed the output of `fd` up to the offset `end`."""
         groups = [group for (name, _), group in self.all.items() if name == job]
         return not groups or any(group.output[fd] >= end for group in groups)

@@ -1,10 +1,11 @@
-"""The scripts of simulated jobs: small, deterministic, each with the output that a serial run of it
-has.
+"""The small, deterministic scripts that simulated jobs run.
 
-A program is one coroutine over a `Script`: `map`, `submit`, `say`, `leave`. The same coroutine runs
-in a simulated driver on the grid and, by `serial`, on its own: the two must print and leave the
-same bytes. Rules: a task's value and its length depend on the function and the argument alone; only
-"arrivals" prints in the order in which unordered results come.
+A program is a coroutine that uses the `Script` interface. The same coroutine runs on the simulated
+grid and, through `serial`, without a grid. Both runs must print the same bytes and write the same
+files.
+
+A task's value and duration depend only on its function and its argument. Only the program
+"arrivals" prints in the order in which unordered results arrive.
 """
 
 from __future__ import annotations
@@ -17,29 +18,33 @@ from dataclasses import dataclass
 from typing import Protocol
 
 FAILS_EVERY = 37
-"""Of function "odd": the tasks that raise."""
+"""One in this many tasks of the function "odd" raises an exception."""
 BULK_BYTES = 500_000
-"""Of function "bulk": the size of a result, a whole number."""
+"""The size of the integer that the function "bulk" returns."""
 ROUND_TASKS = 6
-"""Tasks in a map of the program "rounds"."""
+"""The number of tasks in each map of the program "rounds"."""
 FILE_BYTES = 1_200_000
-"""Of function "pass": the size of a task's file. Its reader skips PART_OFFSET bytes of it."""
+"""The size of the file that a task of the function "pass" stores. The task that reads the file
+skips its first `PART_OFFSET` bytes.
+"""
 PART_OFFSET = 1000
 ROUND = 1000
-"""The task with argument n + ROUND reads the file of the one with n."""
+"""The task with the argument n + ROUND reads the file that the task with the argument n stored."""
 CHILDREN = 4
-"""Tasks that a task of function "nest" makes."""
+"""The number of subtasks that a task of the function "nest" starts."""
 
 
 @dataclass(frozen=True)
 class Function:
-    """What a task runs: its name says how its value is made, `mean_s` how long it takes."""
+    """A simulated task function. `name` selects its behaviour, and `mean_s` is its mean
+    duration.
+    """
 
     name: str
     mean_s: float
 
     def dump(self) -> bytes:
-        """As it travels."""
+        """Serialize the function, in place of a pickle."""
         return json.dumps(["sim", self.name, self.mean_s]).encode()
 
     @classmethod
@@ -54,29 +59,33 @@ class Function:
         )
 
     def seconds(self, argument: int) -> float:
-        """Of one task: exponential, cut at five means."""
+        """Return a task's duration, which is exponentially distributed up to five times the
+        mean.
+        """
         chance = (self._hash(argument, "time") + 1) / (1 << 48)
         return min(-math.log(chance), 5.0) * self.mean_s
 
     def fails(self, argument: int) -> bool:
-        """Whether the task raises, wherever and whenever it runs."""
+        """Return whether the task with this argument raises an exception."""
         return self.name == "odd" and argument % FAILS_EVERY == 5
 
     def children(self, argument: int) -> list[int]:
-        """Arguments of the tasks it makes."""
+        """Return the arguments of the task's subtasks."""
         return [argument * 31 + n for n in range(CHILDREN)] if self.name == "nest" else []
 
     @property
     def child(self) -> Function:
-        """What those run."""
+        """The function that subtasks run."""
         return Function("mix", self.mean_s / 2)
 
     def stored(self, argument: int) -> bytes:
-        """What a task of function "store" stores, and the one of "load" reads."""
+        """Return the data that a task of the function "store" stores, and a task of "load"
+        reads.
+        """
         return f"stored by task {argument}\n".encode() * 100
 
     def value(self, argument: int) -> int:
-        """Of a task without children."""
+        """Return the result of a task that has no subtasks."""
         if self.name == "bulk":
             return int.from_bytes(
                 hashlib.shake_128(str(argument).encode()).digest(BULK_BYTES), "big"
@@ -85,12 +94,12 @@ class Function:
 
 
 def file_of(argument: int) -> bytes:
-    """What a task of function "pass" stores."""
+    """Return the content of the file that a task of the function "pass" stores."""
     return hashlib.shake_128(str(argument).encode()).digest(FILE_BYTES // 400) * 400
 
 
 def value_of(function: Function, argument: int) -> int | None:
-    """A task's value as a serial run has it; None: it raises."""
+    """Return a task's result in a serial run, or None if the task raises."""
     if function.fails(argument):
         return None
     children = function.children(argument)
@@ -100,7 +109,7 @@ def value_of(function: Function, argument: int) -> int | None:
 
 
 class Script(Protocol):
-    """What a program can do."""
+    """The operations that a program can use."""
 
     tasks: int
     mean_s: float
@@ -108,28 +117,33 @@ class Script(Protocol):
     def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
     ) -> AsyncIterator[int | None]:
-        """Values (None: the task raised), in order or as they come. Runs from the first step."""
+        """Yield the tasks' results, in order or as they arrive, with None for a task that raised.
+
+        The map starts when the first result is requested.
+        """
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
-        """Submit one by one, each burst from a thread of its own; the values, burst by burst."""
+        """Submit calls one by one, with one thread per burst. Return the results in burst order."""
 
     def discard(self, arguments: Iterable[int]) -> None:
-        """The files of these tasks of function "pass" are needed no longer."""
+        """Discard the files that the tasks of "pass" with these arguments have stored."""
 
     def say(self, text: str, fd: int = 1) -> None:
         """Print a line."""
 
     def leave(self, name: str, data: bytes) -> None:
-        """A file in the working folder."""
+        """Write a file to the working folder."""
 
     async def think(self, seconds: float) -> None:
-        """The script's own work."""
+        """Spend time in the script itself."""
 
     async def resume(self, state: list[int]) -> list[int]:
-        """As `grid.resume`."""
+        """Simulate `grid.resume`."""
 
     async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
-        """As `grid.checkpoint`. stored: tasks of "store" whose blobs are part of the state."""
+        """Simulate `grid.checkpoint`. The state includes the blobs of the "store" tasks in
+        `stored`.
+        """
 
 
 async def sums(script: Script) -> None:
@@ -167,7 +181,7 @@ async def chain(script: Script) -> None:
 
 
 async def arrivals(script: Script) -> None:
-    """An unordered map that prints as values come: two histories of it differ soon."""
+    """Print an unordered map's results as they arrive, so that two runs soon differ."""
     async for value in script.map(
         Function("mix", script.mean_s), range(script.tasks), ordered=False
     ):
@@ -199,7 +213,9 @@ async def nested(script: Script) -> None:
 
 
 async def shuffle(script: Script) -> None:
-    """Three rounds of tasks that each read a part of a file of the round before, and store one."""
+    """Run three rounds of tasks. Each task reads part of a file from the previous round, and stores
+    a new file.
+    """
     before = range(0)
     for first in range(0, 3 * ROUND, ROUND):
         arguments = range(first, first + script.tasks // 3)
@@ -212,7 +228,7 @@ async def shuffle(script: Script) -> None:
 
 
 async def refs(script: Script) -> None:
-    """Tasks that store what later ones read, each of two maps after the script's own work."""
+    """Run a map that stores data and then a map that reads it, with a pause after each."""
     for name in ("store", "load"):
         total = 0
         async for value in script.map(Function(name, script.mean_s), range(script.tasks // 2)):
@@ -222,7 +238,7 @@ async def refs(script: Script) -> None:
 
 
 async def mixed(script: Script) -> None:
-    """Stages with the script's own work between them, tasks that raise, stderr, a file."""
+    """Combine several maps, pauses in the script, failing tasks, stderr and an output file."""
     total = 0
     for stage in range(3):
         function = Function("odd", script.mean_s)
@@ -239,7 +255,9 @@ async def mixed(script: Script) -> None:
 
 
 async def rounds(script: Script) -> None:
-    """Two loops with checkpoints, and calls before each. A round reads what the last has stored."""
+    """Run two loops with checkpoints, each preceded by other calls. Each iteration reads the data
+    that the previous iteration stored.
+    """
 
     async def add(name: str, arguments: range, ordered: bool = True) -> int:
         return sum(
@@ -284,7 +302,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
 
 @dataclass
 class Expected:
-    """What a run shows. any_order: the lines of stdout may come in any."""
+    """The expected output of a run. With `any_order`, the lines of stdout may be in any order."""
 
     stdout: bytes = b""
     stderr: bytes = b""
@@ -292,7 +310,7 @@ class Expected:
     any_order: bool = False
 
     def printed(self, stdout: bytes | None) -> bool:
-        """Whether this is the whole stdout of a run."""
+        """Return whether `stdout` is the complete expected output."""
         if self.any_order and stdout is not None:
             return sorted(stdout.splitlines()) == sorted(self.stdout.splitlines())
         return stdout == self.stdout
@@ -336,7 +354,7 @@ class Serial:
 
 
 def serial(program: str, tasks: int, mean_s: float) -> Expected:
-    """What the program shows and leaves when nothing is distributed."""
+    """Run a program without a grid, and return its output and files."""
     script = Serial(tasks, mean_s)
     run = PROGRAMS[program](script)
     try:

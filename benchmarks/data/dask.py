@@ -1,7 +1,8 @@
-"""Dask's group, merge and sort on the grid, beside Dask's own schedulers on the same cores.
+"""Compares the grid with Dask's own schedulers on Dask's group, merge and sort operations.
 
-Each scheduler has a process of its own, workers that have already imported pandas, and Dask's
-default shuffle. The answers must be equal. Times are the best of the rounds.
+All schedulers use the same cores and Dask's default shuffle. Each runs in its own process, with
+workers that have already imported pandas. Their answers must be equal. The fastest round is
+reported.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ FILES = 8
 
 
 def write(folder: Path, rows: int) -> None:
-    """Write orders, and four times as many items of them."""
+    """Write a table of orders, and a table of order items with four times as many rows."""
     import numpy as np
     import pandas as pd
 
@@ -67,7 +68,8 @@ def measure(scheduler: str, folder: str, rounds: int) -> None:
     found = {}
     with contextlib.ExitStack() as stack:
         dask.config.set(scheduler=scheduler)
-        # by default it starts a pool for each graph, and gives one worker six tasks at once
+        # By default, this scheduler starts a pool for each graph, and gives one worker six tasks at
+        # once.
         if scheduler == "processes":
             dask.config.set(
                 pool=stack.enter_context(ProcessPoolExecutor(mp_context=get_context("spawn"))),
@@ -77,7 +79,8 @@ def measure(scheduler: str, folder: str, rounds: int) -> None:
         tables[0].sum().compute()
         for work in (group, merge, sort):
             times = []
-            for turn in range(rounds):  # other rows each time: the grid stores equal results once
+            # Each round uses different rows, because the grid stores equal results only once.
+            for turn in range(rounds):
                 began = time.perf_counter()
                 answer = work(
                     tables[0].assign(cents=tables[0].cents + turn),

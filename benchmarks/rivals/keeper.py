@@ -1,13 +1,15 @@
-"""Runs one command and ends all that ever descended from it, daemons included, whatever happens to
-whom.
+"""Runs one command, and afterwards ends all of its descendants, including daemons.
 
     python keeper.py FD COMMAND…
 
-Rules: descendants that lose their parent come back to this process (it is a subreaper), so nothing
-escapes by forking twice or by a session of its own; only they are killed, by pid. It ends them when
-the command ends, on SIGTERM, SIGINT or SIGHUP, and when FD (a pipe that its starter holds open)
-reads end-of-file: the starter may be killed without a word. Its exit status is the command's. Linux
-only: elsewhere the command is run as it is. Standard library only, and quick to start.
+This process is a subreaper, so it adopts every descendant whose parent exits. A process therefore
+can't escape by forking twice or by starting its own session. Only descendants are killed, each by
+its pid. Finding them requires Linux.
+
+The descendants are ended when the command exits, on SIGTERM, SIGINT or SIGHUP, and when FD reaches
+end-of-file. FD is a pipe that the keeper's parent holds open, so the keeper notices even if the
+parent is killed. The keeper exits with the command's exit status. It imports only the standard
+library, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -23,12 +25,12 @@ import time
 PR_SET_CHILD_SUBREAPER = 36
 POLL_S = 0.05
 GRACE_S = 0.5
-"""What asked-for ends (SIGTERM) may take before they are SIGKILLed."""
+"""The time that processes get to exit after SIGTERM, before they receive SIGKILL."""
 ROUNDS_MAX = 200
 
 
 def descendants() -> list[int]:
-    """All that live below this process; zombies are reaped on the way."""
+    """Return the pids of this process's descendants, except zombies."""
     parents: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -46,14 +48,14 @@ def descendants() -> list[int]:
 
 
 def reap() -> None:
-    """Whoever has come back to us and ended."""
+    """Reap all children that have exited, including adopted ones."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:
             pass
 
 
 def end_all() -> None:
-    """Ask, then kill, until nobody is left."""
+    """Send SIGTERM to all descendants, and later SIGKILL until none is left."""
     deadline = time.monotonic() + GRACE_S
     for number in range(ROUNDS_MAX):
         reap()

@@ -1,6 +1,4 @@
-"""What processes take, read from /proc: proportional set size, resident peak, descendants, numbers
-inside namespaces.
-"""
+"""Reads the memory use, descendants and namespace pids of processes from /proc."""
 
 from __future__ import annotations
 
@@ -12,7 +10,7 @@ KIB_MB = 1024 / 1e6
 
 
 def tree(root: int) -> list[int]:
-    """A process and all that descend from it, whatever session they are in; no zombies."""
+    """Return the pids of `root` and of its descendants in any session, except zombies."""
     parents: dict[int, list[int]] = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -42,25 +40,26 @@ def _kib(path: str, field: str) -> int:
 
 
 def pss_mb(*pids: int) -> float:
-    """Proportional set size: shared pages count in parts. MB of 10^6 bytes."""
+    """Return the processes' total proportional set size, in MB of 10^6 bytes.
+
+    In this measure, a shared page is divided among the processes that share it.
+    """
     return sum(_kib(f"/proc/{pid}/smaps_rollup", "Pss:") for pid in pids) * KIB_MB
 
 
 def peak_mb(pid: int) -> float:
-    """Largest resident size since the start or `forget_peak`."""
+    """Return a process's peak resident size since it started or since `forget_peak`."""
     return _kib(f"/proc/{pid}/status", "VmHWM:") * KIB_MB
 
 
 def forget_peak(pid: int) -> None:
-    """Begin to count anew."""
+    """Reset the peak that `peak_mb` reports."""
     with contextlib.suppress(OSError):
         Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
 def outer_pid(root: int, inner: int) -> int | None:
-    """The process below `root` that calls itself `inner` (in a sandbox a process has a number of
-    its own).
-    """
+    """Return our pid for the process below `root` whose pid inside its sandbox is `inner`."""
     for pid in tree(root):
         with contextlib.suppress(OSError):
             for line in Path(f"/proc/{pid}/status").read_text().splitlines():

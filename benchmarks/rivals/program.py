@@ -1,23 +1,28 @@
-"""Us and our rivals side by side, in one run.
+"""Compares the grid with rival engines in a single run.
 
-    # Everything, an hour:
+    # Run everything, which takes an hour:
     python -m benchmarks rivals
     python -m benchmarks rivals --only round_trip,submits --rounds 5
     python -m benchmarks rivals --engines grid,pool,ray --only words --corpus ~/src/linux
-    # Every row with tiny sizes: does it work at all?
+    # Check that every row works, with tiny sizes:
     python -m benchmarks rivals --small
 
-Each round measures each row with one engine after the other, the order turning from round to round;
-every engine has a process of its own, only one runs at a time, and it and all its descendants are
-ended before the next begins. Figures are medians of the rounds, with the least and the largest; the
-ratios of the bars are taken within a round. Engines: grid is `grid submit` to a running peer with
-two workers, the ledger replicated on two more peers; grid-3 three peers that share the work, a
-worker each; grid-files the same as grid with the job's inputs given by --file; embedded is `python
-job.py`; bare and serial are plain loops.
+A row is one benchmark. Each round measures every row with every engine, and the order of the
+engines rotates from round to round. Only one engine runs at a time, in its own process. That
+process and its descendants are ended before the next engine starts. The report gives the median,
+minimum and maximum of the rounds. Ratios between engines are computed within each round.
 
-The word count needs --corpus: a folder of text. Its text files (valid UTF-8, of the suffixes below)
-are linked or copied, in the order of their paths, up to --corpus-mb, into a folder that all engines
-read.
+Besides the rivals, there are these engines:
+
+- grid: `grid submit` to a running peer with two workers. Two more peers replicate the job's log.
+- grid-3: three peers that share the work, with one worker each.
+- grid-files: like grid, but the job's inputs are given with --file.
+- embedded: `python job.py`.
+- bare and serial: plain loops.
+
+The word count needs --corpus, a folder of text files. Files that are valid UTF-8 and have a known
+text suffix are linked or copied into one folder, which all engines read. They are taken in the
+order of their paths, up to a total of --corpus-mb.
 """
 
 from __future__ import annotations
@@ -59,11 +64,11 @@ SUFFIXES = (
     ".yaml",
 )
 FAILURES_MAX = 2
-"""An engine that fails a row so often is not asked again."""
+"""After this many failures on a row, an engine is left out of that row."""
 
 
 def corpus(folder: Path, into: Path, megabytes: float) -> tuple[int, int]:
-    """Gather the text files; return how many, and their bytes."""
+    """Gather the text files, and return their number and their total size in bytes."""
     files = size = 0
     for path, length in zip(*work.corpus_files(str(folder)), strict=True):
         if not path.endswith(SUFFIXES) or not length:
@@ -86,7 +91,7 @@ def corpus(folder: Path, into: Path, megabytes: float) -> tuple[int, int]:
 
 
 class Run:
-    """The rounds."""
+    """One run of the benchmarks, which consists of several rounds."""
 
     def __init__(
         self,
@@ -102,7 +107,7 @@ class Run:
         self.failed: dict[tuple[str, str], int] = {}
 
     def round(self, number: int) -> None:
-        """All rows, with all engines."""
+        """Measure all rows with all engines once."""
         rows = [found.row for found in self.found.values() if number < found.row.rounds_max]
         for row in rows:
             self.found[row.key].rounds.append({})
@@ -117,7 +122,7 @@ class Run:
                     left = self.session(engine, left)
 
     def asks(self, engine: str, row: Row) -> bool:
-        """Does this engine take part in this row?"""
+        """Return whether the engine takes part in the row."""
         if row.measure == "words" and self.corpus is None:
             return False
         return (
@@ -126,7 +131,7 @@ class Run:
         )
 
     def params(self, row: Row) -> dict[str, Any]:
-        """A row's sizes."""
+        """Return the problem sizes to use for the row."""
         params = {**row.params, **(row.small if self.options.small else {})}
         if row.measure == "words":
             params["corpus"] = str(self.corpus)
@@ -135,9 +140,7 @@ class Run:
         return params
 
     def session(self, engine: str, rows: list[Row]) -> list[Row]:
-        """Measure rows in one process of the engine, until one fails; return those that are
-        left.
-        """
+        """Measure rows in one process of the engine until one fails. Return the remaining rows."""
         left = list(rows)
         with contextlib.suppress(Failed), Session(engine, self.options.workers) as session:
             while left:
@@ -145,7 +148,7 @@ class Run:
         return left
 
     def ask(self, session: Session, row: Row) -> None:
-        """Measure one. Raises Failed."""
+        """Measure one row. Raises Failed."""
         engine, found = session.engine, self.found[row.key]
         began = time.monotonic()
         try:
@@ -174,7 +177,7 @@ class Run:
             )
 
     def tell(self, absent: Sequence[str]) -> None:
-        """Print all there is."""
+        """Print all results so far."""
         found = [each for each in self.found.values() if each.engines()]
         rounds = max((len(each.rounds) for each in found), default=0)
         where = report.machine()
@@ -200,7 +203,10 @@ class Run:
 
 
 def chosen(given: Sequence[str], known: Sequence[str], what: str) -> list[str]:
-    """What was asked for, in the table's order. Ends the program over a word nobody knows."""
+    """Return the names in `given`, or all names if it is empty, in the order of `known`.
+
+    Exit if a name is unknown.
+    """
     asked = [word for words in given for word in words.split(",") if word]
     for word in asked:
         if word not in known:
@@ -227,24 +233,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--rounds", type=int, default=3, help="default 3; some long rows have fewer"
     )
-    parser.add_argument("--workers", type=int, default=2, help="of every engine (default 2)")
-    parser.add_argument("--corpus", type=Path, metavar="DIR", help="for the word count")
+    parser.add_argument("--workers", type=int, default=2, help="workers per engine (default 2)")
+    parser.add_argument("--corpus", type=Path, metavar="DIR", help="text for the word count")
     parser.add_argument(
         "--corpus-mb",
         type=float,
         default=513.0,
         metavar="MB",
-        help="at most so much of it (default 513)",
+        help="the maximum size of the corpus to use (default 513)",
     )
     parser.add_argument(
         "--spin",
         choices=("wall", "cpu"),
         default="wall",
-        help="what tasks of 1 ms take: time, or CPU time",
+        help="whether a task's 1 ms is elapsed time or CPU time",
     )
-    parser.add_argument("--small", action="store_true", help="tiny sizes, to see that all works")
+    parser.add_argument("--small", action="store_true", help="use tiny sizes, as a smoke test")
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", help="write all samples there, after each round"
+        "--json", type=Path, metavar="FILE", help="write all samples to FILE after each round"
     )
     options = parser.parse_args(arguments)
     rows = chosen(options.only, [row.key for row in ROWS], "row")
@@ -280,8 +286,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def near(folder: Path | None) -> str | None:
-    """A place beside the corpus, where links work; None (the usual place) where it can't be written
-    to.
+    """Return a folder near the corpus, so that the corpus files can be linked into it.
+
+    Return None, which selects the default temporary folder, if that folder is not writable.
     """
     parent = folder.resolve().parent if folder is not None else None
     return str(parent) if parent is not None and os.access(parent, os.W_OK) else None

@@ -1,7 +1,8 @@
-"""The rows of the table: what each measures, with which sizes, and the bars that we set ourselves.
+"""Defines the benchmarks (the rows of the report), their sizes, and our targets for them.
 
-A bar is computed from what was measured in the same round (side by side), then the median over the
-rounds is taken: ratios travel between machines better than figures.
+A target is called a bar. Its value is computed from the measurements of a single round, and the
+median over the rounds is reported. Most bars are ratios between engines, because ratios depend less
+on the machine than absolute figures do.
 """
 
 from __future__ import annotations
@@ -14,13 +15,16 @@ from typing import Any
 from benchmarks.rivals.engines import RIVALS
 
 Round = Mapping[str, Mapping[str, Any]]
-"""Engine → what it measured in one round. Engines that failed aren't in it."""
+"""The measurements of one round, by engine. Engines that failed are left out."""
 SENSES: dict[str, Callable[[float, float], bool]] = {"<=": operator.le, ">=": operator.ge}
 
 
 @dataclass(frozen=True)
 class Metric:
-    """One column. `better`: "low" or "high" (or "": told, not compared)."""
+    """One column of a row's results.
+
+    `better` is "low" or "high", or "" for a figure that is shown but not compared.
+    """
 
     key: str
     label: str
@@ -31,8 +35,10 @@ class Metric:
 
 @dataclass(frozen=True)
 class Bar:
-    """What must be reached: `value` of a round, or None where something it needs wasn't
-    measured.
+    """A performance target.
+
+    `value` computes the figure to compare with `limit` from one round. It returns None if a
+    measurement that it needs is missing.
     """
 
     label: str
@@ -41,13 +47,13 @@ class Bar:
     value: Callable[[Round], float | None]
 
     def reached(self, value: float) -> bool:
-        """Is it?"""
+        """Return whether `value` meets the target."""
         return SENSES[self.sense](value, self.limit)
 
 
 @dataclass(frozen=True)
 class Row:
-    """One measurement. `params` are full size; `small` what a smoke test replaces."""
+    """One benchmark. `params` holds its full sizes, and `small` overrides them in a smoke test."""
 
     key: str
     title: str
@@ -63,7 +69,7 @@ class Row:
 
 
 def of(engine: str, metric: str) -> Callable[[Round], float | None]:
-    """A figure itself."""
+    """Return a function that reads an engine's metric from a round."""
 
     def value(given: Round) -> float | None:
         found = given.get(engine, {}).get(metric)
@@ -75,7 +81,7 @@ def of(engine: str, metric: str) -> Callable[[Round], float | None]:
 def ratio(
     engine: str, metric: str, rival: str, rival_metric: str = ""
 ) -> Callable[[Round], float | None]:
-    """Ours over a rival's."""
+    """Return a function that divides an engine's metric by a rival's."""
 
     def value(given: Round) -> float | None:
         ours, theirs = of(engine, metric)(given), of(rival, rival_metric or metric)(given)
@@ -85,7 +91,7 @@ def ratio(
 
 
 def against_best(engine: str, metric: str, better: str) -> Callable[[Round], float | None]:
-    """Ours over the best rival's."""
+    """Return a function that divides an engine's metric by that of the best rival."""
 
     def value(given: Round) -> float | None:
         ours = of(engine, metric)(given)
@@ -98,7 +104,7 @@ def against_best(engine: str, metric: str, better: str) -> Callable[[Round], flo
 
 
 def against_serial(engine: str) -> Callable[[Round], float | None]:
-    """Efficiency of two workers against the serial program."""
+    """Return a function that computes the efficiency of two workers relative to a serial run."""
 
     def value(given: Round) -> float | None:
         ours, alone = of(engine, "s")(given), of("serial", "s")(given)
@@ -110,8 +116,8 @@ def against_serial(engine: str) -> Callable[[Round], float | None]:
 
 COUNTS = (10_000, 100_000, 1_000_000, 10_000_000)
 FLAT = 1.2
-"""The leader's memory counts as flat if a thousand times the tasks take at most this many times its
-peak.
+"""The leader's memory use counts as flat if running a thousand times as many tasks raises its peak
+by at most this factor.
 """
 EFFICIENCY = (Metric("map", "map", "high", 3), Metric("submit", "submit", "high", 3))
 AS_QUICK_AS_THE_POOL = tuple(
@@ -210,13 +216,13 @@ ROWS = (
             Bar("seconds: grid / best Python engine", "<=", 1.0, against_best("grid", "s", "low")),
             Bar("efficiency against serial Python", ">=", 0.9, against_serial("grid")),
         ), within_s=900.0,
-        notes=("grid-files: the corpus travels as the job's inputs; duckdb, polars: no Python a word, one process",),
+        notes=("grid-files: the corpus is sent as job input; duckdb, polars: one process, no Python per word",),
     ),
     Row(
         "cold", "first result of a cold start", "cold", {}, {},
         (Metric("s", "seconds", "low", 3),),
         (Bar("python job.py, s", "<=", 0.8, of("embedded", "s")), Bar("grid submit, s", "<=", 0.5, of("grid", "s"))),
-        notes=("grid: `grid submit` to a peer that runs",),
+        notes=("grid: `grid submit` to a running peer",),
     ),
     Row(
         "memory", "memory when idle (proportional set size)", "memory", {}, {},

@@ -180,7 +180,7 @@ def revoke(
         typer.Option(
             "--keep",
             metavar="PEER",
-            help="Let this machine stay, although it joined through the revoked one. Repeatable.",
+            help="Keep the named machine, although it joined through a revoked one. Repeatable.",
         ),
     ] = None,
     json: Json = False,
@@ -196,7 +196,7 @@ def revoke(
     # revoked yet, and the user must confirm first.
     if "told" not in done:
         console.say(
-            "These machines joined through that machine and would also be revoked "
+            "These machines joined through the machine being revoked, and would be revoked too  "
             "(use --keep PEER to keep one): "
             f"{_machines(done['revoked'][1:])}"
         )

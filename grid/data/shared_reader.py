@@ -25,8 +25,8 @@ class SharedReader(io.BufferedReader):
         self._sought: tuple[int, int] | None = None
         """The thread and position of the latest `seek`, or None once a `read` has followed it."""
         self._overtaken: dict[int, int] = {}
-        """The position that each thread asked for, if another thread called `seek` before the first
-        thread could read.
+        """The position of each thread whose `seek` was followed by another thread's `seek` before
+        its own `read`.
         """
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:

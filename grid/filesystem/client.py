@@ -92,7 +92,7 @@ class CatalogueClient:
     async def ensure(self, anyway: bool = False) -> None:
         """Have the catalogue created if this grid has none. Raises OSError.
 
-        With `anyway`, a new catalogue is created even if there was one whose replicas are all
+        With `anyway`, a new catalogue is also created if all replicas of the existing catalogue are
         unreachable.
         """
         with trio.move_on_after(WAIT_S):
@@ -113,8 +113,8 @@ class CatalogueClient:
         began_s, pause_s = trio.current_time(), 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
             # After a network split, this peer's replica may be merging into another group of
-            # replicas. That group lacks the files that were written here until the merge ends, so
-            # wait for the merge's lock.
+            # replicas. Until the merge ends, that group lacks the files that were written on this
+            # side of the split. The merge holds this lock, so taking it waits for the merge.
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
@@ -166,9 +166,9 @@ class CatalogueClient:
         if best := witnesses.best_leader(standings):
             self.leader = best.leader
         elif witnesses.best_leader(reported):
-            # A peer claims to lead, but too few other peers confirm that. Its catalogue may have
-            # newer files than the other replicas. So don't use their stale answers, and wait until
-            # they have a leader that can merge those files.
+            # A peer claims to lead, but too few other peers confirm the claim. That peer may have
+            # newer files than the other replicas, whose answers would omit those files. So wait
+            # until the replicas have a confirmed leader, which can merge the files.
             pass
         elif standings:
             if not patient or not any(

@@ -152,7 +152,7 @@ class FileNode:
     async def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
         """Return this peer's status to `peer`.
 
-        If `peer` claims to lead the catalogue, `leader` describes the state of its replica.
+        If `peer` claims to lead the catalogue, `leader` describes the replica that `peer` holds.
         """
         if leader is not None:
             self._wake()

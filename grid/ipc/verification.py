@@ -22,8 +22,8 @@ SPOT_TRUST_RESULTS: Final = 3
 is always wrong before its results are used.
 """
 TRUSTED_SHARE: Final = 0.125
-"""The fraction of a trusted peer's results that are still checked in the mode "quorum". A peer that
-starts to lie gets 7 wrong results through, on average, before one is checked.
+"""The fraction of a trusted peer's results that are still checked in the mode "quorum". If such a
+peer starts to lie, an average of 7 wrong results are accepted before one is checked.
 """
 BATCH_TASKS_MAX: Final = 512
 """The most results in one segment. A peer signs a list of the results' hashes, and this limit keeps

@@ -256,8 +256,8 @@ def precedes(a: Branch, b: Branch) -> bool:
     """Return whether `a` wins over `b`, where neither branch is an ancestor of the other.
 
     If only one of them has shown output to users since the two diverged, that one wins. Otherwise
-    the names at the point of divergence are compared. The lower name wins, which belongs to the
-    branch that copied more of the common ancestor's log.
+    the names at the point of divergence are compared, and the lower name wins. This favours the
+    branch that copied more of the common ancestor's log (see `_rank`).
     """
     path_a, path_b = path(a), path(b)
     parted = next(

@@ -120,9 +120,10 @@ class _Ending(NamedTuple):
 
 @dataclass(slots=True)
 class Execution:
-    """The parts that one attempt to start a job builds. Each is None until it has been built.
+    """The components that are built during one attempt to start a job.
 
-    A run whose start fails replaces them all at once, and may then try again.
+    Each component is None until it has been built. If the attempt fails, the `JobRun` discards all
+    components at once, and may then try again.
     """
 
     scheduler: Scheduler | None = None
@@ -530,7 +531,8 @@ class JobRun:
         instead of failing.
         """
         if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
-            # If the job has a log, its next run will hand the task out again.
+            # This run can't recover the blob. If the job has a log, the job's next run will hand
+            # the task out again, so the task must not fail.
             return self.replica is not None
         return self._execution.lost_blobs.runs_again(task, blob)
 
@@ -608,7 +610,8 @@ class JobRun:
     async def _killed(self, how: str) -> Outcome:
         """Restart a script that was killed, on another machine if there is one.
 
-        This returns, with a failed outcome, only when the script has been killed too often.
+        This method returns only if the script has been killed too often. The outcome is then a
+        failure.
         """
         why = f"the script's process was ended by SIGKILL {how}"
         assert self.replica is not None

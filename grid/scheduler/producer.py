@@ -62,11 +62,13 @@ class Producer:
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
-        """The stages that wait for their first page during a replay, by the process's number."""
+        """The stages that wait for their first page during a replay, keyed by the stage number that
+        the process uses.
+        """
         self._stages: dict[int, StageState] = {}
-        """The open stages, by the process's number."""
+        """The open stages, keyed by the stage number that the process uses."""
         self._numbers: dict[int, int] = {}
-        """The process's number for each stage, by the job's index."""
+        """Maps a stage's index in the job to the stage number that the process uses."""
         self._deliveries: dict[int, Delivery[Item]] = {}
         self._throttled: set[int] = set()
         self._result_bytes = 0
@@ -147,7 +149,7 @@ class Producer:
         return number not in self._stages and number not in self._unopened
 
     def _stage(self, number: int, first: tuple[int, bytes] | None = None) -> StageState:
-        """Return the stage with the process's number `number`, and open it if that was deferred."""
+        """Return the stage that the process calls `number`. Open it if opening was deferred."""
         stage = self._stages.get(number)
         if stage is None:
             message = self._unopened.pop(number, None)

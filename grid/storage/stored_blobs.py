@@ -1,8 +1,8 @@
 """Counts references to a job's stored blobs, so that `grid.discard` frees only unused ones.
 
 A blob is a file that is named by the hash of its content, so two tasks that store the same bytes
-share one blob. The blob is freed when it has been discarded as often as it was stored. A blob that
-exceeds the limit `BLOBS_MAX` is not counted, and `grid.discard` never frees it. This module does no
+share one blob. The blob is freed when it has been discarded as often as it was stored. Once
+`BLOBS_MAX` blobs are being counted, further blobs are neither counted nor freed. The module does no
 I/O.
 """
 
@@ -26,8 +26,8 @@ TASKS_MAX: Final = 8
 """The most tasks that are remembered as having stored the same blob.
 
 When the blob is freed, the job's log records that these tasks' data was discarded on purpose. A
-task beyond the limit gets no such record. If another peer takes over the job, it therefore regards
-that task's data as lost, and runs the task again.
+task beyond the limit gets no such record. A peer that takes over the job therefore regards that
+task's data as lost, and runs the task again.
 """
 FREED_MAX: Final = 1 << 14
 """The number of freed blobs that are remembered. Older ones can be forgotten, because only a task

@@ -12,7 +12,7 @@ or refuses the connection.
 - The initiator verifies the responder's membership before it reveals its own identity.
 - The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
   valid tag, the responder does no expensive work and reveals only its protocol version.
-- An attacker must not get more bytes back than it sent. If the responder's hello is longer than the
+- An attacker must not receive more bytes than it sent. If the responder's hello is longer than the
   initiator's first message, the responder first asks the initiator to send padding.
 - A handshake has a deadline. If it fails, the stream is closed and a `HandshakeError` is raised.
 - A record's length prefix is authenticated, so an attacker cannot split or merge records.

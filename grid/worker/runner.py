@@ -98,8 +98,8 @@ class TaskRunner:
         """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were cancelled.
 
         This may discard all the remaining tasks of a bundle. If the worker has not started that
-        bundle, the bundle is taken back. If the worker is running it, the worker is killed, unless
-        the tasks are known to be short.
+        bundle, the bundle is taken back. If the worker is running the bundle, the worker is killed,
+        unless the tasks are known to be short.
         """
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
@@ -172,9 +172,7 @@ class TaskRunner:
 
     @property
     def memory_bytes(self) -> int:
-        """The total memory that the running tasks and the reruns have requested in their
-        options.
-        """
+        """The total memory that the running tasks and the reruns have requested."""
         reserved = sum(
             self.store.stages[work.stage].options.memory_bytes for work in self.supervisor.reruns
         )

@@ -1,10 +1,11 @@
-"""A directory in the DHT's place: the methods of `dht.node.Node` that a peer uses, without
-datagrams.
+"""An in-memory replacement for the DHT, with the methods of `dht.node.Node` that a peer uses.
 
-One table for the whole world, seen by each node only as far as its network reaches: a peer that is
-dead, or cut off in either direction, is a contact for `NOTICED_S` more, as with the DHT's pings,
-then is not. Records lie with the nearest nodes to their key that were reachable when they were
-published, and are found while one of those is. Rules: no task of its own but `run`.
+All simulated nodes share one table and send no datagrams. Each node sees only the nodes that the
+simulated network lets it reach. A peer that is dead, or cut off in either direction, remains a
+contact for `NOTICED_S`, as it would until the real DHT's pings fail.
+
+A record is stored on the reachable nodes that are nearest to its key when it is published. It can
+be found as long as one of those nodes is reachable. A node has no background task other than `run`.
 """
 
 from __future__ import annotations
@@ -26,24 +27,24 @@ from dht.network import Address
 from simulations.doubles.network import MemoryHost, MemoryNetwork
 
 NOTICED_S = 3.0
-"""Until a lost contact is no contact any more."""
+"""The time after which an unreachable peer is dropped from a node's contacts."""
 LOOKUP_S = 0.02
-"""What a lookup takes."""
+"""The duration of a lookup."""
 CONTACTS_MAX = 160
-"""Of a node in a large grid: about what a routing table holds."""
+"""The most contacts that a node has, which is roughly the size of a real routing table."""
 CHOSEN_S = 60.0
 """How long a node in a large grid keeps its choice of contacts."""
 
 
 class Directory:
-    """What all nodes of a world know together."""
+    """The table that all nodes of a simulation share."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self.network = network
         self.nodes: dict[PeerId, DirectoryNode] = {}
 
     def sees(self, a: DirectoryNode, b: DirectoryNode) -> bool:
-        """Whether two nodes can talk now."""
+        """Return whether two nodes can currently reach each other."""
         return b.running and not (
             self.network.is_cut(a.host, b.host) or self.network.is_cut(b.host, a.host)
         )
@@ -123,7 +124,9 @@ class DirectoryNode:
         return found
 
     def _known(self, now_s: float) -> list[tuple[PeerId, DirectoryNode]]:
-        """All nodes by id; in a large grid the nearest and some others."""
+        """Return the known nodes with their ids. In a large grid, these are only the nearest nodes
+        and a sample of the others.
+        """
         nodes = self._directory.nodes
         if len(nodes) <= CONTACTS_MAX:
             return sorted(nodes.items())
@@ -167,7 +170,7 @@ class DirectoryNode:
         await trio.sleep(LOOKUP_S)
         node = self._directory.nodes.get(contact.id)
         if node is None or not self._directory.sees(self, node):
-            raise Unanswered("it is gone")
+            raise Unanswered("the peer is unreachable")
         return node._info()
 
     async def add(

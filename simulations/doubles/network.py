@@ -1,13 +1,11 @@
-"""A network in memory: the twin of `dht.network.RealNetwork` for tests and for the simulated world.
+"""An in-memory replacement for `dht.network.RealNetwork`, for tests and simulations.
 
-Rules this file keeps:
-
-- no task of its own: what is under way waits in the receiver's queue with its time of arrival, so
-  nothing runs when nobody listens, and trio's MockClock can jump;
-- every accident (loss, duplication, reordering, jitter) is drawn from the one seeded generator, in
-  the order of sends: one seed replays one run;
-- streams behave as TCP's do (`simulations.doubles.streams`);
-- every queue is bounded.
+- The network has no background task. Data in transit waits in the receiver's queue, marked with its
+  time of arrival. Nothing runs until a receiver reads, so trio's MockClock can skip ahead.
+- Loss, duplication, reordering and jitter are drawn from one seeded generator, in the order of
+  sending. The same seed therefore repeats the same run.
+- Streams behave like TCP connections (see `simulations.doubles.streams`).
+- Every queue is bounded.
 """
 
 from __future__ import annotations
@@ -28,19 +26,23 @@ from dht.network import DATAGRAM_BYTES_MAX, Address, Network
 from simulations.doubles.streams import MemoryStream, stream_pair
 
 DATAGRAMS_QUEUED_MAX = 4_096
-"""Datagrams under way to one socket; more are lost, as in a full kernel buffer."""
+"""The most datagrams in transit to one socket. Further ones are lost, as in a full kernel
+buffer.
+"""
 ACCEPT_BACKLOG = 256
 CONNECT_TIMEOUT_S = 127.0
-"""How long Linux tries to connect to a host that says nothing."""
+"""The time for which Linux tries to connect to a host that doesn't answer."""
 REORDER_DELAY_FACTOR = 10.0
-"""A reordered datagram is late by up to so many latencies."""
+"""A reordered datagram is delayed by up to this multiple of the link's latency."""
 FIRST_FREE_PORT = 40_000
 
 
 @dataclass(frozen=True)
 class Link:
-    """One direction between two hosts. Chances are per datagram; streams only have delays, and
-    share what the sender's links carry.
+    """The properties of the path from one host to another.
+
+    The probabilities apply to each datagram. Streams are only delayed, and all streams of a sender
+    share its bandwidth.
     """
 
     latency_s: float = 0.001
@@ -52,7 +54,7 @@ class Link:
 
 
 class MemoryNetwork:
-    """A world of hosts. Its `Link` arguments hold for every pair that `set_link` doesn't name."""
+    """A network of hosts. Its arguments define the default `Link`, which `set_link` overrides."""
 
     def __init__(
         self, rng: random.Random | None = None, link: Link | None = None, **options: float
@@ -65,13 +67,15 @@ class MemoryNetwork:
         self.changed = trio.Event()
 
     def host(self, name: str) -> MemoryHost:
-        """The host of this name, made on first use. Its name is the host part of its addresses."""
+        """Return the host with this name, and create it on first use. The name is also its
+        address.
+        """
         if name not in self._hosts:
             self._hosts[name] = MemoryHost(self, name)
         return self._hosts[name]
 
     def set_link(self, a: str, b: str, *, one_way: bool = False, **options: float) -> None:
-        """Change the link from `a` to `b`, and back unless `one_way`; options: `Link`'s fields."""
+        """Set fields of the `Link` from `a` to `b`, and of the reverse link unless `one_way`."""
         for pair in [(a, b)] if one_way else [(a, b), (b, a)]:
             self._links[pair] = replace(self.link(*pair), **options)
 
@@ -92,7 +96,7 @@ class MemoryNetwork:
     def heal(
         self, a: str | Iterable[str] | None = None, b: str | Iterable[str] | None = None
     ) -> None:
-        """Mend the links between `a` and `b` in both directions; without arguments, all."""
+        """Restore the links between `a` and `b` in both directions, or all links by default."""
         if a is None or b is None:
             self._cut.clear()
         else:
@@ -103,10 +107,10 @@ class MemoryNetwork:
         self._wake()
 
     def kill(self, name: str, *, silent: bool = False) -> None:
-        """The process on this host dies: sockets close, streams are reset, datagrams vanish.
+        """Simulate the death of the host's process: close its sockets and reset its streams.
 
-        `silent`: the plug is pulled instead; the others hear nothing at all. `revive` lets it open
-        sockets again.
+        With `silent`, simulate a power cut instead, of which other hosts receive no notice. The
+        host can open sockets again after `revive`.
         """
         self.host(name)._die(silent)
         self._wake()
@@ -122,7 +126,7 @@ class MemoryNetwork:
         self.changed = trio.Event()
 
     def is_cut(self, a: str, b: str) -> bool:
-        """Whether nothing gets from `a` to `b` now."""
+        """Return whether traffic from `a` to `b` is currently blocked."""
         return (a, b) in self._cut or self.host(b).silent or self.host(a).silent
 
     async def _until_open(self, a: str, b: str) -> None:
@@ -130,9 +134,10 @@ class MemoryNetwork:
             await self.changed.wait()
 
     def send_s(self, a: str, b: str, stream: int, size: int) -> float:
-        """Return how long until so many bytes of a stream have left `a`, behind its earlier ones.
+        """Return the time until `size` more bytes of a stream have left the host `a`.
 
-        All streams that are being sent get about the same share.
+        These bytes wait behind the stream's earlier bytes. All active streams get about the same
+        share of the bandwidth.
         """
         rate, now_s = self.link(a, b).bytes_per_s, trio.current_time()
         if rate == math.inf:
@@ -143,7 +148,8 @@ class MemoryNetwork:
         for ended in [each for each, until_s in sending.items() if until_s <= now_s]:
             del sending[ended]
         shared_s = sending.get(stream, now_s) + size * len({stream, *sending}) / rate
-        sending[stream] = min(shared_s, host.busy_until_s)  # others may end before
+        # The other streams may finish first, which frees their share.
+        sending[stream] = min(shared_s, host.busy_until_s)
         return sending[stream] - now_s
 
     def delay_s(self, a: str, b: str) -> float:
@@ -174,7 +180,7 @@ def _names(hosts: str | Iterable[str]) -> list[str]:
 
 
 class MemoryHost(Network):
-    """One host: the `Network` its processes use."""
+    """The `Network` that the processes of one host use."""
 
     def __init__(self, world: MemoryNetwork, name: str) -> None:
         self.world = world
@@ -187,7 +193,7 @@ class MemoryHost(Network):
         self.streams: dict[int, MemoryStream] = {}
         self.busy_until_s = 0.0
         self.sending: dict[int, float] = {}
-        """Until when what the streams have sent is on its way out."""
+        """The time at which each stream's pending bytes will have left this host."""
 
     def _port(self, port: int, taken: dict[int, Any]) -> int:
         if self.dead:
@@ -268,7 +274,7 @@ class MemoryDatagramSocket:
             raise trio.ClosedResourceError
         if len(data) > DATAGRAM_BYTES_MAX:
             raise AssertionError(
-                f"a datagram of {len(data)} B, over the {DATAGRAM_BYTES_MAX} B all paths carry"
+                f"a datagram of {len(data)} B exceeds the limit of {DATAGRAM_BYTES_MAX} B"
             )
         self._host.world._send_datagram(self.address, data, address)
 

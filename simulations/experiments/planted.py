@@ -1,8 +1,8 @@
-"""Bugs put in on purpose: each a context manager under which worlds must be found wrong, or the
-checkers check nothing.
+"""Deliberate bugs, which show that the simulation's checkers can detect real ones.
 
-`WHERE` names for each a scenario in which it can do harm. Rules: a bug is planted in the product's
-own code, from outside, for the time of the context; it changes one decision and nothing else.
+Each bug is a context manager that temporarily patches the product's code to change a single
+decision. Simulations that run under it must report a violation. `WHERE` names a scenario in which
+each bug can do harm.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 
 def drops_fsync() -> AbstractContextManager[None]:
-    """Journals are told that their bytes are on the disk when they are in the kernel's memory."""
+    """Journals report a write as durable while it is still only in the kernel's cache."""
 
     def fsync(self: LifeDisk, fd: int) -> None:
         self._check()
@@ -43,7 +43,7 @@ def drops_fsync() -> AbstractContextManager[None]:
 
 
 def ignores_an_epoch() -> AbstractContextManager[None]:
-    """A replica takes entries of a leader that was deposed."""
+    """A replica accepts log entries from a deposed leader."""
     answer: Callable[..., None] = Raft._answer_stale
 
     def stale(self: Raft, sender: Any, message: Any) -> None:
@@ -56,7 +56,9 @@ def ignores_an_epoch() -> AbstractContextManager[None]:
 
 
 def commits_earlier_epochs() -> AbstractContextManager[None]:
-    """A leader takes an earlier epoch's entry for committed because a majority has it."""
+    """A leader commits an entry from an earlier epoch (Raft term) just because a majority has
+    it.
+    """
 
     def committable(self: Raft, index: int) -> bool:
         return True
@@ -88,7 +90,7 @@ def changes_before_noop() -> Iterator[None]:
 
 
 def votes_twice() -> AbstractContextManager[None]:
-    """A follower votes for whoever asks, a second time in a term, too."""
+    """A follower votes for every candidate, even if it has already voted in that term."""
 
     def free_to_vote(self: Raft, candidate: Any) -> bool:
         return self.vote in (None, candidate) or self.role is Role.FOLLOWER
@@ -97,7 +99,7 @@ def votes_twice() -> AbstractContextManager[None]:
 
 
 def releases_early() -> AbstractContextManager[None]:
-    """A leader shows the driver's output when it is written, before its events are final."""
+    """A leader shows the script's output at once, before the output is committed to the log."""
     propose: Callable[..., int] = Replica.propose
 
     def early(self: Any, proposed: Any, patient: bool = False) -> int:
@@ -112,7 +114,7 @@ def releases_early() -> AbstractContextManager[None]:
 
 
 def requeues_claimed() -> AbstractContextManager[None]:
-    """A leader runs again what other peers say they hold."""
+    """A leader queues tasks again although other peers report that they hold those tasks."""
     sweep: Callable[..., Any] = ClaimTable.sweep
 
     def forgetful(self: ClaimTable, missing: Any, own: Any, now_s: float) -> Any:
@@ -126,7 +128,7 @@ def requeues_claimed() -> AbstractContextManager[None]:
 
 
 def _home(kind: type, name: str) -> type:
-    """The class in whose body a method stands."""
+    """Return the class that defines the method `name`, which is `kind` or one of its bases."""
     return next(each for each in kind.__mro__ if name in each.__dict__)
 
 

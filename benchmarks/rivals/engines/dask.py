@@ -1,5 +1,6 @@
-"""dask.distributed: a scheduler and worker processes on this machine, large inputs scattered,
-batches cut by hand.
+"""The benchmark engine for dask.distributed, with a scheduler and workers on this machine.
+
+Large inputs are sent with `scatter`, and small tasks are batched explicitly.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ CHUNK = 10_000
 
 
 def increment_array(numbers: Any) -> Any:
-    """A chunk as numpy has it."""
+    """Add 1 to each element of a numpy array."""
     return numbers + 1
 
 
 class Dask(Engine):
-    """`LocalCluster` of processes with one thread each."""
+    """A `LocalCluster` of worker processes, which by default have one thread each."""
 
     name = "dask"
     modules = ("dask", "distributed")
@@ -82,7 +83,11 @@ class Dask(Engine):
 
     @staticmethod
     def nap(seconds: float) -> tuple[Any, float]:
-        """Who: process and thread; the process stands last, to be killed."""
+        """Sleep, and return the worker's name and the time at which the sleep began.
+
+        The name is "thread:pid". The pid comes last, where a benchmark that kills workers expects
+        it.
+        """
         import os
         import threading
         import time

@@ -1,4 +1,4 @@
-"""DuckDB's word count: one process, its own threads, SQL."""
+"""The benchmark engine that counts words with a SQL query in one multithreaded DuckDB process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ GROUP BY word
 
 
 class DuckDB(Engine):
-    """In process."""
+    """Runs DuckDB inside the benchmark's own process."""
 
     name = "duckdb"
     modules = ("duckdb",)
@@ -25,7 +25,7 @@ class DuckDB(Engine):
     rows: ClassVar[frozenset[str]] = frozenset({"words"})
 
     def measure_words(self, *, corpus: str, batch_bytes: int) -> work.Values:
-        """The same count of the same files."""
+        """Count the words in the same files as the other engines."""
         import duckdb
 
         began = time.perf_counter()

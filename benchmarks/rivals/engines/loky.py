@@ -1,5 +1,7 @@
-"""joblib on loky: `Parallel` for maps and arrays (it batches and maps memory by itself), loky's
-executor for single calls.
+"""The benchmark engine for joblib and its process pool, loky.
+
+Maps and arrays use `joblib.Parallel`, which batches calls and memory-maps arrays automatically.
+Single calls use loky's executor.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from benchmarks.rivals.engines.base import Engine
 
 CHUNK = 10_000
 IN_PART = 0.2
-"""joblib's own batching takes seconds for a million."""
+"""The fraction of the integers that `Parallel` maps, because a million would take seconds."""
 
 
 class Loky(Engine):
@@ -28,7 +30,7 @@ class Loky(Engine):
 
     @property
     def executor(self) -> Any:
-        """Loky's own."""
+        """Loky's reusable executor, which is created on first use."""
         if self._executor is None:
             from loky import get_reusable_executor
 
@@ -37,7 +39,7 @@ class Loky(Engine):
 
     @property
     def parallel(self) -> Any:
-        """joblib's, with workers that stay."""
+        """A `joblib.Parallel` that keeps its workers between calls."""
         if self._parallel is None:
             from joblib import Parallel
 

@@ -174,5 +174,5 @@ def _bound_by(code: types.CodeType) -> tuple[str, ...]:
 
 
 def plain(name: str) -> str:
-    """Convert a key of `Uses.variables` to the name as the script spells it."""
+    """Convert a key of `Uses.variables` to the variable's name as written in the script."""
     return name.strip(".'")

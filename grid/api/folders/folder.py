@@ -1,11 +1,11 @@
 """Makes a job's script and tasks seem to share one working folder, although each has its own copy.
 
-The problem. Ordinary scripts pass data through files. The script writes `config.json` and expects
+The problem: Ordinary scripts pass data through files. The script writes `config.json` and expects
 its tasks to read it, and tasks write `out/7.csv` and expect the script to find it. But tasks run on
 machines that share no disk. A task may also run twice, and then only one of its runs may leave a
 trace.
 
-The approach. The files that were submitted with the job form the base snapshot. Every process of
+The approach: The files that were submitted with the job form the base snapshot. Every process of
 the job starts with its own copy of that snapshot. Changes to files then follow the calls and their
 results:
 
@@ -18,7 +18,7 @@ results:
 4. When the result reaches the caller, the caller applies the changes (`arrive`). It merges them in
    the order of the calls, whatever the order of arrival (`changes.Arrivals`).
 
-The invariant. At the start of each task,
+The invariant: At the start of each task,
 
     the worker's copy = the base snapshot + the caller's layers at the time of the call
 
@@ -26,7 +26,7 @@ A task therefore doesn't depend on which tasks its worker has run before. The ex
 that a task leaves open for writing, such as a log. That file is not reset, because later tasks may
 write through the same descriptor. Each result then includes only the bytes that its task added.
 
-An example. The script writes `config.json` and maps a function over two items. Both tasks read
+An example: The script writes `config.json` and maps a function over two items. Both tasks read
 `config.json` from the layer, and each appends a line to `log.txt`. Neither task sees the other's
 line. The result of task 1 arrives first, so its line is written first. The line of task 0 is then
 inserted before it, which gives the same file as a plain loop would.
@@ -313,7 +313,8 @@ class Folder:
         if layers == self._layers:
             return
         self.copy.poll()
-        # Imports may have written files since the last task. Keep those files.
+        # Imports may have written files since the last task. A module is imported only once, so
+        # keep those files for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
         common = 0

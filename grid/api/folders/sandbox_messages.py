@@ -44,8 +44,8 @@ _WRITING: Final = r"(?i)cannot save|for writing|(cannot|unable to) create"
 _NAMELESS: Final = "unable to open database file|no such table"
 """A pattern for SQLite's errors about a missing database, which don't name the file.
 
-If SQLite can't see a database file, it creates an empty one where it can. The first error is then
-"no such table".
+If the sandbox hides a database file, SQLite tries to create an empty database at that path. If that
+succeeds, the first error is "no such table".
 """
 _SEARCHING: Final = "glob", "walk", "select"
 """Parts of the names of functions that silently treat an unlistable folder as empty."""

@@ -99,9 +99,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         return self.settled >= 0
 
     def settle(self, outcome: Outcome) -> None:
-        """Mark the future as done with `outcome` and wake its waiters, unless it is done
-        already.
-        """
+        """Mark a pending future as done with `outcome`, and wake its waiters."""
         with self._condition:
             if self._state not in (PENDING, RUNNING):
                 return
@@ -138,9 +136,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                 LOGGER.exception("exception calling callback for %r", self)
 
     def load(self) -> BaseException | None:
-        """Unpickle the outcome if that is still to be done. Return the call's exception, or
-        None.
-        """
+        """Unpickle the outcome if necessary. Return the call's exception, or None."""
         outcome = self._outcome
         if outcome is not None:
             with outcome.lock:

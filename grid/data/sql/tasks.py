@@ -72,7 +72,9 @@ class StageTask:
 
 
 def _with_paths(root: Node, folder: Path) -> bytes:
-    """Make the input files of `root` available in `folder`, and serialize it with those paths."""
+    """Make the input files of the plan `root` available in `folder`. Return the serialized plan,
+    which refers to each file by its local path.
+    """
     numbers = itertools.count()
 
     def placed(scan: Node, split: Split) -> Split:

@@ -70,7 +70,7 @@ HOLDER_POLL_S: Final = 2.0
 moves to the new leader once there is one.
 """
 STARTED_S: Final = 5.0
-"""The time that a peer needs after its start to hear of the jobs that other peers know."""
+"""The time that a newly started peer needs to learn of the other peers' jobs."""
 ELSEWHERE: Final = frozenset(
     {
         "not-leader",
@@ -322,7 +322,8 @@ class _Question:
         if answer is None and self._situation() == known:
             self._unreached[leadership] = trio.current_time()
             if self._error.code == "not-leader":
-                # The former leader knows its successor, so ask it for its announcements.
+                # The peer that we asked has stopped leading and knows its successor. Request that
+                # peer's job announcements, which name the new leader.
                 with suppress(TransportError):
                     await self._queries.mesh.send(leader, encode(JobsWanted()))
         return answer

@@ -74,8 +74,8 @@ class Presence:
     def met(self, peer: PeerId, name: str) -> None:
         """Record the name of a machine that has just answered.
 
-        The machine is also marked as reachable. If it disappears before the next periodic check,
-        that check therefore still reports it as gone.
+        The machine is also marked as reachable, so that the next periodic check reports it as gone
+        even if it was connected only between two checks.
         """
         self._reached.add(peer)
         if name and (peer in self._names or len(self._names) < NAMES_MAX):

@@ -44,9 +44,7 @@ class CandidateRole(LeaderRole):
         self._poll(self.term + 1, pre=True)
 
     def _stand(self, force: bool = False) -> None:
-        """Start an election in a new term. This member's vote is stored before any request is
-        sent.
-        """
+        """Start an election in a new term. Store this member's vote before sending any request."""
         self._move(Role.CANDIDATE)
         self._new_term(self.term + 1)
         self.vote = self.node
@@ -85,7 +83,8 @@ class CandidateRole(LeaderRole):
     def _hears_leader(self) -> bool:
         """Return whether a leader is known and was heard within the shortest election timeout."""
         if self.role is Role.LEADER:
-            # A leader that had lost its majority would already have stepped down.
+            # This member is the leader itself. It must still have its majority, because it would
+            # otherwise have stepped down.
             return True
         if self.leader is None or self.doubts_leader:
             return False

@@ -200,8 +200,8 @@ class LeaderRole(RaftBase):
         return max(0, math.floor(self._now_s * 1e6))
 
     def _lead_tick(self) -> None:
-        """Send heartbeats if they are due. A follower that needs a snapshot gets a chunk
-        instead.
+        """Send heartbeats if they are due. A follower that needs a snapshot gets a chunk of the
+        snapshot instead of a heartbeat.
         """
         if self._now_s < self._heartbeat_due_s:
             return
@@ -261,8 +261,8 @@ class LeaderRole(RaftBase):
         self._replicate(sender, progress)
 
     def _advance_commit(self) -> None:
-        """Commit up to the last entry that a majority of the voters has, if it is from this
-        term.
+        """Commit up to the last entry that a majority of the voters has stored, provided that the
+        entry is from this term.
         """
         last, config = self.log.last_index, self.log.config
         copies = sorted(

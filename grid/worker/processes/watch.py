@@ -119,8 +119,9 @@ class Limits:
     def pid_max(self) -> int:
         """The number of process ids for a sandbox, or 0 for no limit.
 
-        The limit is needed only for root without a cgroup, and is possible only from Linux 6.14 on.
-        It is generous, so that ids are seldom reused.
+        This limit is needed only if the daemon runs as root without a cgroup, because the kernel's
+        per-user limit on processes does not apply to root. It requires Linux 6.14 or later. It is
+        generous, so that ids are seldom reused.
         """
         return (
             0
@@ -276,7 +277,7 @@ class Watch:
             await trio.sleep(min(pause_s, POLL_S_MAX))
             short = _is_short(AVAILABLE_SHARE_LOW)
             before, available = available, resources.machine_bytes()[1]
-            # The job can't have grown by more than the machine's available memory has shrunk.
+            # The job's memory can have grown by at most the drop in the machine's available memory.
             at_most += max(0, before - available)
             if at_most <= self._memory_max and not short and trio.current_time() < due_s:
                 continue
@@ -480,8 +481,8 @@ class Watch:
 async def shrink() -> None:
     """Return the daemon's freed memory to the system, after a job has exceeded a limit.
 
-    The job's data is freed gradually, so this tries three times. Without it, each such job could
-    leave the daemon larger.
+    Otherwise each such job could leave the daemon larger. The job's data is freed gradually, so
+    this function tries three times.
     """
     for pause_s in (1, 4, 16):
         await trio.sleep(pause_s)

@@ -25,8 +25,8 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Table
 
 FILE_BYTES = 256 << 20
-"""The in-memory size of the rows in one Parquet file. Separate files can go to separate
-machines.
+"""The in-memory size of the rows in one Parquet file. A large table is split into several files so
+that several machines can process it.
 """
 
 
