@@ -162,7 +162,8 @@ class Groups:
         if at < len(group.events):
             if encode((group.events[at],)) != encode((event,)):
                 self._bad(
-                    f"{host} applied {event!r} as event {at}, but others applied {group.events[at]!r}"
+                    f"{host} applied {event!r} as event {at}, "
+                    f"but others applied {group.events[at]!r}"
                 )
         else:
             group.events.append(event)
@@ -178,7 +179,8 @@ class Groups:
             elif event.at > group.output[event.fd]:
                 has = group.output[event.fd]
                 self._bad(
-                    f"output is missing: fd {event.fd} has {has} bytes, but {host} got offset {event.at}"
+                    f"output is missing: fd {event.fd} has {has} bytes, "
+                    f"but {host} applied output at offset {event.at}"
                 )
         elif isinstance(event, Ended) and group.outcome is None:
             group.outcome = event.outcome

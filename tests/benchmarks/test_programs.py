@@ -1,4 +1,4 @@
-"""The programs run, with sizes that take seconds; no figure is asserted."""
+"""Runs the benchmarks with tiny sizes, to check that they work. No timing is asserted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.real, pytest.mark.long]
 
 
 def run(folder: Path, *words: str) -> dict[str, Any]:
-    """One round of small sizes: row → engine → what it measured."""
+    """Run one round with small sizes, and return the measurements by row and engine."""
     path = folder / "found.json"
     rivals([*words, "--small", "--rounds", "1", "--json", str(path)])
     told = json.loads(path.read_text())
@@ -81,4 +81,5 @@ def test_work_of_some_shape(tmp_path: Path) -> None:
     shapes(["--peers", "2", "--slots", "1", "--only", "nested", "--json", str(path)])
     found = json.loads(path.read_text())["shapes"]["nested"]
     assert 0 < found["efficiency"] <= 1
-    assert sum(found["peers"].values()) == 40 + 20 + 400  # to warm up, those that map, and theirs
+    # The terms are the warm-up tasks, the tasks that call `map`, and their subtasks.
+    assert sum(found["peers"].values()) == 40 + 20 + 400

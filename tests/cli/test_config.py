@@ -1,4 +1,4 @@
-"""Homes, settings and the values people type."""
+"""Tests the peer's home (its data folder), its settings, and the parsing of option values."""
 
 from __future__ import annotations
 
@@ -127,9 +127,9 @@ def test_home_of_cloned_machine_refused(tmp_path: Path, monkeypatch: pytest.Monk
     here = {"host": "renamed", "cards": ["52:54:00:00:00:01"]}
     Home.open(tmp_path / "h")  # a machine may be renamed
     here = {"host": "one", "cards": ["52:54:00:00:00:02"]}
-    Home.open(tmp_path / "h")  # or get a new card
+    Home.open(tmp_path / "h")  # or get a new network card
     here = {"host": "renamed", "cards": []}
-    Home.open(tmp_path / "h")  # a container shows no card
+    Home.open(tmp_path / "h")  # a container may show no network card
     here = {"host": "two", "cards": ["52:54:00:00:00:02"]}
     with pytest.raises(ConfigError, match="belongs to another machine"):
         Home.open(tmp_path / "h")

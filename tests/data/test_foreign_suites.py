@@ -1,7 +1,6 @@
-"""Dask's and joblib's own tests, as they are installed, with the grid as scheduler and backend (see
-foreign_plugin.py).
+"""Runs Dask's and joblib's installed test suites on the grid (see foreign_plugin.py).
 
-Exactly those in FAILURES fail. In the names of joblib's tests, "loky" stands for the grid.
+Exactly the tests in FAILURES must fail. In the names of joblib's tests, "loky" stands for the grid.
 """
 
 from __future__ import annotations

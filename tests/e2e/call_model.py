@@ -33,8 +33,9 @@ def work(number, fail_every):
 
 
 class Standard:
-    """The model. Callbacks use a pool of their own, as they may not wait for the one that runs
-    them.
+    """The standard library's executor, which serves as the model.
+
+    Callbacks submit to a separate pool, because they must not wait for the pool that runs them.
     """
 
     def __init__(self):
@@ -55,7 +56,7 @@ class Standard:
 
 
 class Grid:
-    """The grid, on which a callback uses the very executor whose future it belongs to."""
+    """The grid's executor. A callback submits to the same executor that its future came from."""
 
     def __init__(self):
         self.executor = grid.Executor()
@@ -172,7 +173,7 @@ def _inside():
 
 
 class Callbacks:
-    """The callbacks of one burst. Each must run once, and never inside another one's wait."""
+    """The callbacks of one burst. Each must run once, and never nested in another callback."""
 
     def __init__(self, executor, kind):
         self._executor = executor
@@ -213,8 +214,9 @@ class Callbacks:
 
 
 def run(program, make_side):
-    """Run each list of steps in a thread of its own, the first in this one. Return what they
-    saw.
+    """Run each list of steps in its own thread, and return what the steps observed.
+
+    The first list runs in the calling thread.
     """
     side = make_side()
     seen = [None] * len(program)
@@ -243,6 +245,6 @@ def run(program, make_side):
 
 
 def compare(program, in_task=False):
-    """Raise AssertionError unless the program sees on the grid what it sees in the model."""
+    """Raise AssertionError unless the program observes the same on the grid as in the model."""
     seen = grid.submit(run, program, Grid).result(HANG_S) if in_task else run(program, Grid)
     assert seen == run(program, Standard)

@@ -98,7 +98,7 @@ def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid)
     assert first.show(job)["state"] == "running"
     assert "peer2 quarantined" in second("show", job).out
     assert "quarantined" in second("status").out
-    # this owner's other jobs shun it, too
+    # Other jobs of the same owner also avoid the quarantined peer.
     runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")
 
     def checked() -> int:

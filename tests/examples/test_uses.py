@@ -1,6 +1,4 @@
-"""The examples of what people use a grid for give right answers on three peers, of which the leader
-dies.
-"""
+"""Tests that the examples give correct answers on three peers, even if the leading peer dies."""
 
 from __future__ import annotations
 

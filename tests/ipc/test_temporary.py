@@ -1,4 +1,4 @@
-"""The grid's temporary folders lie where there is room, and none is left behind."""
+"""Tests that temporary folders are created where there is room, and that none is left behind."""
 
 from __future__ import annotations
 

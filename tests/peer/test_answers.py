@@ -1,4 +1,4 @@
-"""What other peers say of jobs is checked before anything is made of it."""
+"""Tests that other peers' answers about jobs are validated before they are used."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
 
 
 def test_a_job_with_many_stages_can_tell_its_end() -> None:
-    """A script that calls `map` in a loop has tens of thousands."""
+    """A script that calls `map` in a loop can have tens of thousands of stages."""
     stages = [
         {"index": at, "name": "f", "total": 1, "open": False, "done": 1, "failed": 0}
         for at in range(50_000)

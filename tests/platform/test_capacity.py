@@ -1,4 +1,4 @@
-"""The count of cores follows cgroup quotas, wherever container runtimes and systemd put them."""
+"""Tests that the core count respects cgroup quotas, as set by container runtimes and systemd."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ CGROUP, MOUNTS, TOP = "/proc/self/cgroup", "/proc/self/mountinfo", "/sys/fs/cgro
 
 @pytest.fixture
 def kernel(monkeypatch):
-    """The files in /proc and /sys of a machine with 64 cores."""
+    """Fake the /proc and /sys files of a machine with 64 cores."""
     files = {}
     monkeypatch.setattr(
         capacity,

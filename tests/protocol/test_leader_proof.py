@@ -1,4 +1,7 @@
-"""Who may lead a job: endorsements by a majority of its replicas, and the names of branches."""
+"""Tests the proof that a majority of replicas chose a job's leader, and the names of branches.
+
+A branch is one history of a job's log.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The one codec of messages between peers."""
+"""Tests the encoding of the messages between peers."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_tags_are_unique() -> None:
 
 
 def test_fields_added_later_have_defaults() -> None:
-    """A message of the first version, without them, is still read."""
+    """A message from the first version, which lacks the newer fields, can still be decoded."""
     for message, known in ((Accepted(J, 5), 2), (RelayClosed(J, 1), 2), (announcement(), 8)):
         raw = msgspec.msgpack.decode(encode(message))
         assert decode(msgspec.msgpack.encode(raw[: 1 + known])) == message

@@ -1,4 +1,4 @@
-"""SECURITY.md stays true when tests move."""
+"""Checks that the tests which SECURITY.md cites still exist."""
 
 import re
 from pathlib import Path

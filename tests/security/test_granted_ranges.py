@@ -1,4 +1,7 @@
-"""A helper that speaks of tasks it was not granted, or passes them on."""
+"""Tests helpers that report tasks which they were not granted, or that pass tasks on.
+
+A helper is a peer that runs tasks for a job's leader. A grant is its permission to run those tasks.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ from tests.doubles.team import IDENTITIES, Team
 
 @pytest.fixture
 async def team(tmp_path: Path, nursery: trio.Nursery) -> Team:
-    """THIEF was granted tasks [20, 40) of 40."""
+    """Return a team in which THIEF was granted the tasks [20, 40) of a 40-task stage."""
     made = Team(nursery, tmp_path, thieves=3)
     made.open()
     made.page(20, 20)
@@ -56,7 +59,7 @@ async def team(tmp_path: Path, nursery: trio.Nursery) -> Team:
 def report(
     team: Team, who: Identity, *ranges: tuple[int, int], failed: tuple[int, ...] = ()
 ) -> list[tuple[int, int]]:
-    """Return what is settled after this report."""
+    """Deliver a report of results, and return the tasks that count as finished afterwards."""
     results = tuple(
         ResultRange(0, DIGEST, lo, hi, lo, result_bytes(lo, hi), b"", 1, 1) for lo, hi in ranges
     )
@@ -112,7 +115,8 @@ async def test_claims_prints_calls_and_give_backs_count_only_for_granted_tasks(t
 async def test_tasks_count_after_two_steals_between_helpers(team: Team) -> None:
     first, second, third = team.thieves
     await team.steal(second, first)
-    second.outgoing.sent.clear()  # the leader never hears of the one in between
+    # The leader never learns that the second helper held the tasks.
+    second.outgoing.sent.clear()
     await team.steal(third, second)
     await team.deliver()
     ((_, lo, hi),) = third.runner.queue.ranges()

@@ -1,7 +1,8 @@
-"""Whatever another peer answers is either refused where it arrives, or can be shown.
+"""Tests that any answer from another peer is either rejected on arrival or can be displayed.
 
-A real peer's answers get each odd value at each place, so keys that are added later are covered.
-They then pass through the real handlers and the real commands, without the sockets between them.
+The tests take a real peer's answers and substitute each odd value at each position, so keys that
+are added later are covered too. The answers then pass through the real handlers and commands, which
+are connected without sockets.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class Events(list[Any]):
 
 
 def job_list(*told: Any) -> JobList:
-    """Return the list of a peer that knows no jobs itself, and gets these answers from others."""
+    """Return the job list of a peer that has no jobs itself, and gets `told` from other peers."""
 
     async def request(peer: bytes, *_: object) -> bytes:
         return codec.encode(messages.Answer(json.dumps(told[peer[0]]).encode()))
@@ -68,7 +69,7 @@ def job_list(*told: Any) -> JobList:
 
 
 class Asker:
-    """A client and its peer in one. It gets the odd answer once, and then honest ones."""
+    """Acts as both a client and its peer. It receives the odd answer once, then honest answers."""
 
     def __init__(self, honest: dict[str, Any]) -> None:
         self.honest, self.odd = honest, dict[str, Any]()
@@ -166,7 +167,7 @@ async def test_bad_rows_and_floods_of_rows_hide_no_other_job(autojump_clock: obj
 
 @simulated
 async def test_an_entry_that_nobody_could_list_stays_out_of_the_catalogue(lab: Lab) -> None:
-    # the first founds the catalogue
+    # The machine with the lowest id founds the catalogue.
     machines = sorted(await lab.row("member"), key=lambda machine: machine.identity.id)
     leader, liar = (machine.peer.files.node for machine in machines)
     sources.here.set(machines[0])

@@ -1,4 +1,4 @@
-"""Worlds run, replay exactly, and tell what is wrong with them."""
+"""Tests that simulated grids (worlds) run, replay exactly, and report their violations."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ LONG_ONES = [
     pytest.param(*world, marks=pytest.mark.long)
     for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4))
 ]
-"""A scenario and its seed: a world that takes several seconds."""
+"""The (scenario, seed) pairs whose worlds take several seconds."""
 
 
 def _hash(name: str, seed: int, hash_seed: int) -> str:
-    """The trace hash of a run in a process of its own."""
+    """Run a world in a separate process, and return the hash of its trace."""
     code = f"from simulations import scenario, world; print(world.run(scenario.load({name!r}), {seed}).trace_hash)"
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     command = [sys.executable, "-c", code]
@@ -44,7 +44,7 @@ def test_another_seed_is_another_run() -> None:
 
 
 QUICK = ("pair", "strict")
-"""Scenarios that are always tried. The others are long: `.ci/run` has a swarm of worlds of each."""
+"""The scenarios that always run. The others are slow, so `.ci/run` covers them with many seeds."""
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,4 @@
-"""Copies of a job's blobs on several peers: real stores, fetchers, managers and holders; the mesh
-is a table.
-"""
+"""Tests copying a job's blobs to several peers. Only the network between the peers is faked."""
 
 from __future__ import annotations
 
@@ -31,7 +29,7 @@ LATENCY_S = 0.005
 
 
 class Machine:
-    """One peer: its store and what it keeps."""
+    """One peer, with its blob store and the copies that it keeps."""
 
     def __init__(self, world: World, number: int, bytes_max: int) -> None:
         self.id = PeerId(bytes([number]) * 20)
@@ -41,7 +39,7 @@ class Machine:
         self.open()
 
     def open(self) -> None:
-        """Also after a restart."""
+        """Set the machine up, at its first start or after a restart."""
         world = self._world
         self.store = BlobStore(self.folder, GIB, disk=cast(Any, self.disk))
 
@@ -65,8 +63,9 @@ class Machine:
 
 
 class World:
-    """A leader's copy manager (machine 0) and other machines; those not in `up` neither send nor
-    get anything.
+    """A leader's copy manager on machine 0, and other machines.
+
+    A machine that is not in `up` neither sends nor receives anything.
     """
 
     def __init__(
@@ -139,7 +138,7 @@ class World:
         self.copies.up(self.ids[number])
 
     def keeping(self, blob: bytes) -> list[int]:
-        """Machines that are up and keep it."""
+        """Return the running machines that keep the blob."""
         return [
             n
             for n, machine in enumerate(self.machines)
@@ -147,7 +146,7 @@ class World:
         ]
 
     async def until(self, condition: Callable[[], Any], limit_s: float = 5.0) -> None:
-        """Virtual time: nothing happens between two looks that are this close."""
+        """Poll `condition` in virtual time, often enough that no change is missed."""
         with trio.fail_after(limit_s):
             while not condition():  # noqa: ASYNC110  # the time is virtual
                 await trio.sleep(0.01)
@@ -207,7 +206,7 @@ async def test_helper_that_made_a_result_is_its_second_holder_without_a_copy(
 async def test_what_is_said_to_be_kept_survives_a_power_cut(
     world: World, autojump_clock: MockClock
 ) -> None:
-    small = await put(world.leader, 1000)  # in memory as yet
+    small = await put(world.leader, 1000)  # so far only in memory
     large = await put(world.leader, 3 * CHUNK_BYTES)
     for stored in (small, large):
         world.copies.add(stored.blob, stored.blob_size, vital=True)
@@ -300,7 +299,7 @@ async def test_durable_counts_peers_that_keep_all_not_blobs_that_somebody_keeps(
 ) -> None:
     first, second = await put(world.leader, 1000, 1), await put(world.leader, 1000, 2)
     blobs = {first.blob: 1000, second.blob: 1000}
-    # each replica has the other's blob not, and takes none
+    # Each replica has only one of the two blobs, and has no room for the other.
     for number, stored in ((1, first), (2, second)):
         await put(world.machines[number], 1000, 1 if stored is first else 2)
         world.machines[number].copy_holder.bytes_max = 1000
@@ -503,7 +502,8 @@ async def test_dead_and_stalled_holders_cost_little_time(
     assert await world.copies.fetch(
         Stored(more.blob, 1000, 0, 1000, tuple(world.ids[1:4]))
     ) == bytes_of(1000, 7)
-    assert trio.current_time() - began_s < 1.0  # whom nothing was heard of is asked last
+    # The fetch is fast because peers that have not been heard from are asked last.
+    assert trio.current_time() - began_s < 1.0
 
 
 async def test_bytes_that_nobody_has_are_none_within_seconds(

@@ -1,5 +1,6 @@
-"""Who shall hold copies of a job's blobs: each rule by itself, then all of them against a world of
-peers that come and go.
+"""Tests the choice of the peers that hold copies of a job's blobs.
+
+Each rule is first tested alone. All rules are then tested together, with peers that come and go.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def asked(orders: Iterable[Order]) -> dict[PeerId, list[bytes]]:
 
 
 def obey(plan: CopyPlan, now_s: float = 0.0) -> dict[PeerId, list[bytes]]:
-    """Everybody keeps what they are asked to, until nobody is asked any more."""
+    """Make every peer keep the blobs that it is asked to keep, until the plan asks for no more."""
     found: dict[PeerId, list[bytes]] = {}
     while (orders := plan.plan(now_s)) or plan.wake_s() <= now_s:
         for order in orders:
@@ -48,7 +49,7 @@ def obey(plan: CopyPlan, now_s: float = 0.0) -> dict[PeerId, list[bytes]]:
 
 
 def short(plan: CopyPlan) -> list[bytes]:
-    """Blobs with fewer copies than wanted."""
+    """Return the blobs that have fewer copies than wanted."""
     return [
         each
         for each, blob in plan._blobs.items()
@@ -66,7 +67,9 @@ def test_speed_of_copies_is_that_of_the_last_ones() -> None:
     for number, took_s in enumerate([0.5, 0.5, 0.5, 4.0]):
         plan.add(name(number), 1_000_000, 2, unconfirmed=(ME,))
         assert asked(plan.plan(10.0 * number)).keys() == {ME, A}
-        plan.kept(ME, name(number), 10.0 * number)  # here already: that tells of no link
+        # This peer already has the blob, so its confirmation says nothing about the network's
+        # speed.
+        plan.kept(ME, name(number), 10.0 * number)
         plan.kept(A, name(number), 10.0 * number + took_s)
         assert 0.2e6 < plan.bytes_per_s <= 2e6
     assert plan.bytes_per_s == pytest.approx(0.75 * 2e6 + 0.25 * 0.25e6)
@@ -246,7 +249,7 @@ def test_silent_peer_counts_as_refusing_after_a_patience_that_grows_with_the_byt
     plan.up(B)
     assert plan.plan(24.0) == []
     assert asked(plan.plan(26.0)) == {B: [name(1)]}
-    plan.kept(A, name(1), 0.0)  # after all
+    plan.kept(A, name(1), 0.0)  # A confirms late
     assert plan.keeps(A, name(1))
 
 
@@ -295,7 +298,7 @@ def test_many_blobs_that_nobody_can_take_hold_up_none_that_somebody_can() -> Non
         plan.add(name(number), 10, 3, unconfirmed=(ME, A))
     obey(plan)
     plan.add(name(-1), 10, 2, unconfirmed=(ME,))
-    plan.set_replicas([A])  # all are looked at again
+    plan.set_replicas([A])  # this makes the plan recheck every blob
     assert name(-1) in obey(plan)[A]
 
 
@@ -327,7 +330,7 @@ def test_table_of_results_is_bounded_and_vital_blobs_always_fit(
     assert plan.add(name(9), 1, 1, vital=True, unconfirmed=(ME,))
     assert plan.add(
         name(0), 1, 1, vital=True, unconfirmed=(ME,)
-    )  # becomes vital: room for a result
+    )  # this blob becomes vital, which makes room for a result
     assert plan.add(name(5), 1, 1, unconfirmed=(ME,))
 
 
@@ -335,7 +338,7 @@ def test_table_of_results_is_bounded_and_vital_blobs_always_fit(
 
 
 class World(RuleBasedStateMachine):
-    """Peers with disks; the table's orders are obeyed, refused or lost at will."""
+    """Peers with disks, which randomly obey, refuse or lose the plan's requests."""
 
     @initialize()
     def begin(self) -> None:
@@ -428,7 +431,7 @@ class World(RuleBasedStateMachine):
         assert sum(known.asks for known in self.plan._peers.values()) == len(self.plan._asked)
 
     def teardown(self) -> None:
-        """Once faults end, all that can have its copies has them."""
+        """Check that, once the faults end, every blob has its copies if that is possible."""
         if not hasattr(self, "plan"):
             return
         self.full.clear()

@@ -1,4 +1,4 @@
-"""What followers of a job see: each byte once, whatever they ask and when."""
+"""Tests that a client which follows a job's output gets each byte exactly once."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def output(tmp_path: Path) -> JobOutput:
 
 
 class Follower:
-    """Asks again and again from where it is."""
+    """Polls for output repeatedly, from the position that it has reached."""
 
     def __init__(self, output: JobOutput) -> None:
         self.output = output

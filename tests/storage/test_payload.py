@@ -1,4 +1,4 @@
-"""Bodies in memory that a child shares: it is written anew only once nobody can see it."""
+"""Tests payloads in memory shared with a child, which is overwritten only once nothing uses it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from grid.storage.payload import FileSlice, SharedFile
 
 
 class World:
-    """A spool, a child's memory, and what the child was told."""
+    """A spool, a child process's shared memory, and the messages that the child was sent."""
 
     def __init__(self, folder: Path) -> None:
         self.spool = payloads.Spool(folder / "spool")

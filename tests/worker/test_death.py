@@ -1,4 +1,4 @@
-"""Processes that die, at any point, and who notices (real processes)."""
+"""Tests, with real processes, that a process's death is noticed at any point."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def alive(pid: int) -> bool:
-    """Whether the process runs (a zombie does not)."""
+    """Return whether the process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
@@ -33,7 +33,7 @@ def alive(pid: int) -> bool:
 
 
 async def ended(tasks: Tasks) -> list[wire.Message]:
-    """The frames up to the end; the child is reaped then."""
+    """Return the child's remaining frames. The child has been reaped when this returns."""
     with trio.fail_after(PATIENCE_S):
         frames = [message async for message, _ in tasks.child.frames]
         await tasks.child.exited.wait()
@@ -41,7 +41,7 @@ async def ended(tasks: Tasks) -> list[wire.Message]:
 
 
 async def test_task_exits_the_process(tasks: Tasks, tmp_path: Path) -> None:
-    """The results before it arrived; the cell names the culprit."""
+    """Earlier results arrive, and the shared progress cell identifies the task that exited."""
     gate, items = str(tmp_path / "gate"), [0, 1, 2, 3]
 
     def task(x: int) -> int:
@@ -111,7 +111,7 @@ async def test_kill_tells_why_and_takes_subprocesses(tasks: Tasks, tmp_path: Pat
 
         processes = [
             subprocess.Popen(["sleep", "1000"]),
-            subprocess.Popen(["sleep", "1000"], start_new_session=True),  # flees the group
+            subprocess.Popen(["sleep", "1000"], start_new_session=True),  # leaves the process group
         ]
         with open(path + "~", "w") as file:
             file.write(" ".join(str(process.pid) for process in processes))
@@ -181,7 +181,7 @@ async def test_job_closes_while_a_worker_starts(
 
 
 async def test_fork_server_killed(tasks: Tasks, job: JobProcesses) -> None:
-    """Its children die with it; the next worker gets a new one."""
+    """The fork server's children die with it, and the next worker gets a new fork server."""
     await tasks.define(lambda x: __import__("time").sleep(1000))
     await tasks.start([0])
     await poll(lambda: tasks.child.progress()[0] == 0)
@@ -245,12 +245,13 @@ trio.run(main)
 
 
 async def test_peer_and_fork_server_killed_at_once(tasks: Tasks, job: JobProcesses) -> None:
-    """Nobody is left to tell a busy worker: the kernel does (PR_SET_PDEATHSIG)."""
+    """No process is left to stop a busy worker, so the kernel kills it (PR_SET_PDEATHSIG)."""
     await tasks.define(lambda x: __import__("time").sleep(1000))
     await tasks.start([0])
     await poll(lambda: tasks.child.progress()[0] == 0)
     assert job.pids
-    os.kill(job.pids[0], signal.SIGSTOP)  # it can't do it itself
+    # Stop the fork server first, so that it can't kill the worker itself.
+    os.kill(job.pids[0], signal.SIGSTOP)
     os.kill(job.pids[0], signal.SIGKILL)
     await poll(lambda: not alive(tasks.child.pid))
 
@@ -291,7 +292,7 @@ async def test_child_that_breaks_the_frame_format_is_killed(tasks: Tasks) -> Non
     def babble(x: int) -> None:
         import os
 
-        for fd in range(3, 6):  # wherever the channel is
+        for fd in range(3, 6):  # one of these is the channel to the daemon
             with contextlib.suppress(OSError):
                 os.write(fd, b"\xff" * 64)
         __import__("time").sleep(1000)

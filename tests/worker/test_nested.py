@@ -1,4 +1,4 @@
-"""Tasks that make stages of their own: the worker's channel serves both (real processes)."""
+"""Tests, with real processes, tasks that start subtasks over their worker's own channel."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.real
 
 
 class Leader:
-    """Answers a worker's nested stages by running them itself."""
+    """Stands in for the job's leader, and runs a worker's subtasks itself."""
 
     def __init__(self, tasks: Tasks) -> None:
         self._tasks = tasks
@@ -29,7 +29,7 @@ class Leader:
         self.answered = 0
 
     async def finish(self, bundle: int) -> None:
-        """Take the worker's frames until the bundle is answered."""
+        """Handle the worker's frames until the bundle (a batch of tasks) has been answered."""
         with trio.fail_after(PATIENCE_S):
             async for message, body in self._tasks.child.frames:
                 self._tasks._take(message, body)
@@ -57,7 +57,7 @@ class Leader:
 
 
 async def test_nested_map_while_more_work_waits(tasks: Tasks) -> None:
-    """Runs that arrive while a task waits for its children are kept for later, in order."""
+    """Bundles that arrive while a task waits for its subtasks are kept for later, in order."""
 
     def outer(x: int) -> int:
         import grid
@@ -94,8 +94,8 @@ async def test_nested_submit_from_a_thread_of_the_task(tasks: Tasks) -> None:
 
 
 async def test_long_task_with_nested_calls_and_a_revoked_bundle(tasks: Tasks) -> None:
-    """The clock reads while the task computes, its own calls read while it waits: nothing is lost
-    between them.
+    """The worker's clock thread reads the channel while the task computes, and the task reads it
+    while waiting for subtasks. No message may be lost between the two readers.
     """
 
     def outer(x: int) -> int:

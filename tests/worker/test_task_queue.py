@@ -1,4 +1,4 @@
-"""TaskQueue against a plain set of tasks: nothing lost, nothing doubled, order kept."""
+"""Compares TaskQueue with a plain model: no task may be lost, duplicated or reordered."""
 
 from __future__ import annotations
 
@@ -127,7 +127,8 @@ def loaded(*parts: TaskRange) -> TaskQueue:
 def test_steal_is_half_of_the_time_not_of_the_count() -> None:
     held = loaded(TaskRange(0, 0, 100), TaskRange(1, 0, 100))
     got = held.steal_tail(0.5, lambda stage: 9.0 if stage else 1.0, anywhere)
-    assert got == [TaskRange(1, 44, 100)]  # 500 s of 1000 s are 55.6 of the long tasks
+    # Half of the total of 1000 s is 500 s, which is the time of 55.6 of the 9-second tasks.
+    assert got == [TaskRange(1, 44, 100)]
 
 
 def test_steal_goes_on_into_the_next_range() -> None:

@@ -1,6 +1,4 @@
-"""Which loops are found to keep something outside of their checkpoints' state, and which are left
-in peace.
-"""
+"""Tests which loops are reported for keeping state that their checkpoints don't include."""
 
 from __future__ import annotations
 

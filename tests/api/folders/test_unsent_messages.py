@@ -1,4 +1,4 @@
-"""What an error about a missing file says in a submitted job."""
+"""Tests the error messages about files that are missing in a submitted job."""
 
 from __future__ import annotations
 

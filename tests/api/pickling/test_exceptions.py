@@ -1,4 +1,4 @@
-"""Exceptions arrive as they left, whatever they are made of."""
+"""Tests that exceptions of all kinds survive pickling unchanged."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Our futures set themselves up without `Future.__init__`, and must be what that would have
-made.
-"""
+"""Our futures skip `Future.__init__`, so these tests check that they get the same initial state."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""What goes along with a submitted script: it does on two peers what `python job.py` does at
-home.
+"""Tests which files are sent with a submitted script.
+
+On two peers, the script must behave as it does locally under `python job.py`.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ print(open(sys.argv[2]).read(), os.path.relpath(__file__), oct(os.stat("count.sh
 
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
-    """One of two, with a folder as people have them."""
+    """Yield one peer of a grid of two, with a typical user's folder."""
     with Grid(tmp_path_factory.mktemp("sent")) as grid:
         first = grid.found()
         grid.join(first, "--tag", "away")
@@ -65,7 +66,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 
 
 def at_home(peer: Peer, script: str, *arguments: str) -> str:
-    """What `python job.py` prints."""
+    """Run the script with plain `python job.py`, and return its output."""
     command = [sys.executable, script, *arguments]
     environment = peer.environment(GRID_HOME=str(peer.home.parent / "none"))
     done = subprocess.run(

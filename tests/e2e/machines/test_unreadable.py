@@ -1,4 +1,4 @@
-"""A real peer in a damaged home keeps what it can't read, and its commands say so."""
+"""Tests that a real peer keeps the damaged files in its data folder, and reports them."""
 
 from __future__ import annotations
 

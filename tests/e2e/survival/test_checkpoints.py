@@ -1,5 +1,6 @@
-"""A script that resumes from a checkpoint prints and leaves what it would have, and its record
-stays small.
+"""Tests scripts that resume from a checkpoint.
+
+Their output and files must match an uninterrupted run, and the job's stored data must stay small.
 """
 
 from __future__ import annotations
@@ -215,7 +216,7 @@ def test_replay_loses_no_forgotten_variable_and_changes_no_file_twice(mortal: li
 
 
 def record_bytes(peer: Peer) -> int:
-    """All that is in a peer's home: logs, blobs and workspaces."""
+    """Return the size of a peer's data folder, including logs, blobs and workspaces."""
     total = 0
     with contextlib.suppress(FileNotFoundError):
         for path in peer.home.rglob("*"):

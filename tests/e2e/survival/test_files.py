@@ -1,5 +1,6 @@
-"""The leader dies when some of a job's files are there: in the end each is, with all that was added
-to it, once.
+"""Kills a job's leader after some of the job's files have been written.
+
+In the end every file must exist, and must contain each appended piece exactly once.
 """
 
 from __future__ import annotations

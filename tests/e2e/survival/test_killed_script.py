@@ -1,5 +1,6 @@
-"""The process of a job's script is killed, as the kernel does when memory is short: the script
-starts again from the log.
+"""Kills the process of a job's script, as the kernel does when memory is short.
+
+The script must then be restarted from the job's log.
 """
 
 from __future__ import annotations
@@ -36,9 +37,7 @@ OUT = "one [3, 2, 1]\ntwo [9, 8, 7]\n"
 
 
 def start_of(pids: Path, number: int) -> list[int]:
-    """Wait until the script has started so many times. Returns its process and the one that forked
-    it.
-    """
+    """Wait until the script has started `number` times. Return its pid and its parent's pid."""
 
     def started() -> list[str]:
         lines = pids.read_text().splitlines() if pids.exists() else []

@@ -1,6 +1,4 @@
-"""What was stored with `grid.put` is there for later tasks, whatever has become of the peer that
-stored it.
-"""
+"""Tests that data stored with `grid.put` stays available after the peer that stored it is lost."""
 
 from __future__ import annotations
 
@@ -71,8 +69,9 @@ OUT = " ".join(str((i, 1_500_000)) for i in range(COUNT)) + "\n"
 
 
 def stored(peers: list[Peer]) -> tuple[Watched, list[str]]:
-    """A job whose first stage is over, in which all peers took part. Returns what its tasks stored,
-    too.
+    """Run a job until its first map has finished, with all peers taking part.
+
+    Return the job and the names of the blobs that its tasks stored.
     """
     job = submit(peers[0], peers, SCRIPT)
     until(lambda: job.gate.seen(*(peer.id for peer in peers)), "all peers take part")
@@ -82,7 +81,7 @@ def stored(peers: list[Peer]) -> tuple[Watched, list[str]]:
 
 
 def files(peers: list[Peer], blob: str) -> list[Path]:
-    """A blob's files on these peers."""
+    """Return the files that hold a blob on these peers."""
     return [path for peer in peers if (path := peer.home / "blobs" / blob[:2] / blob[2:]).exists()]
 
 
@@ -102,7 +101,7 @@ def test_what_a_task_stored_outlives_its_peer(grid: Grid, leads: bool) -> None:
 def test_what_a_task_stored_is_made_again_when_all_copies_are_lost(grid: Grid) -> None:
     peers = grow(grid, 2)
     job, blobs = stored(peers)
-    # which would else be made of what is removed
+    # Wait for the copy first. Otherwise it could appear after we have removed the blob's files.
     until(lambda: len(files(peers, blobs[3])) > 1, "there is a second copy")
     for path in files(peers, blobs[3]):
         path.unlink()

@@ -1,5 +1,6 @@
-"""Planted bugs: each breaks a promise that no run without crashes shows, and random lives must find
-it.
+"""Plants bugs in the journal, and checks that random runs with crashes detect each of them.
+
+None of these bugs is visible in a run without crashes.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 
 def skip_fsyncs_of(method: str) -> Plant:
-    """Files, not folders, are not synced while this method runs."""
+    """Return a bug that skips the fsync of files, but not of folders, while `method` runs."""
 
     def plant(patch: pytest.MonkeyPatch) -> None:
         real: Callable[..., Any] = getattr(Journal, method)
@@ -49,9 +50,7 @@ def skip_folder_fsync(patch: pytest.MonkeyPatch) -> None:
 
 
 def append_after_a_failed_write(patch: pytest.MonkeyPatch) -> None:
-    """The old file goes on where the last acknowledged byte was, the failed write's rest behind
-    it.
-    """
+    """After a failed write, append to the same file again instead of rewriting the journal."""
     append, rewrite = Journal._append, Journal._rewrite
     tried: dict[int, Any] = {}
 
@@ -71,7 +70,7 @@ def append_after_a_failed_write(patch: pytest.MonkeyPatch) -> None:
 
 
 def believe_the_page_cache(patch: pytest.MonkeyPatch) -> None:
-    """`open` goes on with the file it read, if it was whole."""
+    """Make `open` reuse a file that looks intact, instead of rewriting it to the disk."""
     rewrite = Journal._rewrite
 
     def believe(self: Journal) -> None:
@@ -122,7 +121,7 @@ PLANTS: dict[str, Plant] = {
 
 
 async def find(folder: Path) -> int | None:
-    """The first seed whose life goes wrong."""
+    """Return the first seed whose random run detects a fault."""
     for seed in range(SEEDS_MAX):
         try:
             await torture(seed, folder / str(seed), POINTS)

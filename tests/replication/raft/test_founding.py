@@ -1,5 +1,7 @@
-"""Members that enlisted empty are brought up by the appointed leader; a branch begins with entries
-nobody had committed.
+"""Tests the founding of Raft groups.
+
+Members that start with an empty log receive it from the appointed leader. A group that continues an
+earlier group's log (a branch) may begin with entries that were never committed.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from tests.replication.raft.world import node
 
 
 def founded_by_one(payloads: tuple[bytes, ...] = ()) -> Cluster:
-    """n1 founds; n2 and n3 have empty journals."""
+    """Return a cluster that n1 has founded, and in which n2 and n3 have empty journals."""
     cluster = Cluster()
     for n in (2, 3):
         raft, effects = Raft.restart(node(n), Durable(), random.Random(n), 0.0)

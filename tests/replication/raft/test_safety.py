@@ -1,5 +1,6 @@
-"""Sections 3.6 and 3.8: what makes it safe, and what must be on disk when, each rule with its
-test.
+"""Tests Raft's rules for safety and for persistence.
+
+Quotations, sections and figures are from Diego Ongaro's dissertation, mainly sections 3.6 and 3.8.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ FIVE = config_of(node(n) for n in range(1, 6))
 
 
 def figure_8(kind: type[Raft]) -> Cluster:
-    """Figure 3.7 (c): n1 leads term 4, and entry 2 of term 2 is on n1, n2 and n3, which n1 knows;
-    its no-op is on n1 alone.
+    """Build the state of figure 3.7 (c), which is figure 8 in the Raft paper.
+
+    n1 leads term 4, and knows that entry 2 of term 2 is on n1, n2 and n3. Only n1 has the no-op
+    entry of term 4.
     """
     cluster = Cluster(kind=kind)
     for n, terms in ((1, [1, 2]), (2, [1, 2]), (3, [1]), (4, [1]), (5, [1, 3])):
@@ -69,8 +72,8 @@ def test_own_entry_commits_all_before_it() -> None:
 
 
 def test_counting_old_copies_loses_a_committed_entry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Why (figure 3.7, d1): with the rule left out, n5 wins and overwrites what n1 called
-    committed. The checker sees it.
+    """If old entries are committed by counting copies, n5 can win and overwrite an entry that n1
+    committed (figure 3.7, d1). The checker must detect that.
     """
 
     class Broken(CommitsOldTerms, SmallRaft):
@@ -187,7 +190,7 @@ def test_crash_before_the_write_acknowledges_nothing() -> None:
     cluster.drop(lambda packet: packet.to == node(3))
     two = cluster[2]
     packet = cluster.wire.pop()
-    # and dies before any effect
+    # n2 handles the message, but crashes before it carries out any of the effects.
     two.handle(fx.Receive(packet.sender, packet.to, packet.message), cluster.now_s)
     cluster.crash(node(2))
     cluster.restart(node(2))

@@ -1,4 +1,4 @@
-"""Replicas are lost and others take their place, one safe change at a time."""
+"""Tests that lost replicas are replaced, with one change of membership at a time."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Peers that hold replicas, and nothing else: a wire between them, a disk each, virtual time.
+"""Simulates peers that only hold replicas, with a network, one disk each, and virtual time.
 
-The wire loses, delays, cuts one way or both; a peer dies by cancellation, its disk stays or loses
-power.
+The network can lose or delay messages, and can be cut in one direction or both. A peer is killed by
+cancelling its task, and its disk may lose power at the same time.
 """
 
 from __future__ import annotations
@@ -44,12 +44,14 @@ QUEUE_MAX = 100_000
 
 
 class Crash(BaseException):
-    """The process dies here."""
+    """Raised to simulate the death of the process at this point."""
 
 
 class Host:
-    """One machine: identity, disk, clock; the process on it is `replicas` while it runs. All hooks'
-    calls are in `said`.
+    """One machine, with its identity, disk and clock.
+
+    `replicas` represents the machine's process while it runs. `said` records all calls of the
+    hooks.
     """
 
     def __init__(self, world: World, number: int) -> None:
@@ -122,7 +124,7 @@ class Host:
         return (known[0], known[1], trio.current_time() - known[2]) if known else None
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """The outcome of a job that one of these has ended."""
+        """Mark the job as ended, and return True, if it has ended on one of `peers`."""
         await trio.lowlevel.checkpoint()
         if not any(
             job == replica.job
@@ -193,7 +195,7 @@ class Host:
 
 
 class World:
-    """Hosts 1..n, all started. `seed` draws losses and election timeouts."""
+    """The hosts 1 to n, all running. `seed` determines message losses and election timeouts."""
 
     def __init__(self, folder: Path, nursery: trio.Nursery, count: int, seed: int = 0) -> None:
         self.folder = folder
@@ -207,7 +209,7 @@ class World:
         self.by_id = {host.id: host for host in self.hosts}
         self.membership = Membership.found(self.hosts[0].identity, ROOT, NOW_S)
         self.kill_at = ""
-        """The process that comes to this point first dies there."""
+        """The name of a fault point. The first process to reach that point dies there."""
         self.killed: list[Host] = []
         self.points: dict[str, int] = {}
         self.watch: Callable[[Host, Host, Message], bool] = lambda sender, to, message: True
@@ -255,7 +257,7 @@ class World:
             self._tell_down(host)
 
     async def kill(self, *numbers: int, power: bool = False) -> None:
-        """The process dies at once: nothing more leaves it, nothing more gets to its disk."""
+        """Kill the hosts' processes at once, so that they send and write nothing more."""
         for number in numbers:
             host = self[number]
             host.life.cancel()
@@ -266,7 +268,7 @@ class World:
                 dead.lose_power(self.rng)
 
     async def leave(self, number: int) -> None:
-        """It hands over what it leads, says goodbye, and ends."""
+        """Make a host hand over the jobs that it leads, announce its departure, and stop."""
         host = self[number]
         assert host.replicas is not None
         host.replicas.hand_over()
@@ -275,7 +277,7 @@ class World:
         await self.kill(number)
 
     def _tell_down(self, host: Host) -> None:
-        """Its connections break."""
+        """Notify the other hosts that their connections to `host` have broken."""
         for other in self.hosts:
             if other is not host and other.replicas is not None and host.number not in self.silent:
                 other.replicas.down(host.id)
@@ -286,7 +288,9 @@ class World:
         return (sender.number, to.number) not in self.cut
 
     def linked(self, a: Host, b: Host) -> bool:
-        """A connection stands: it breaks when both directions are cut."""
+        """Return whether two hosts are connected. A cut in only one direction keeps the
+        connection.
+        """
         return a.up and b.up and (self.open(a, b) or self.open(b, a))
 
     def isolate(self, *numbers: int) -> None:
@@ -344,7 +348,7 @@ class World:
         return job_id(signed.payload)
 
     def leader(self, job: JobId) -> Host | None:
-        """Who leads, if anybody does."""
+        """Return the host that leads the job, or None."""
         leading = [
             host
             for host in self.hosts
@@ -355,7 +359,7 @@ class World:
     async def led(
         self, job: JobId, timeout_s: float = 30.0, but: Host | None = None
     ) -> tuple[Host, Replica]:
-        """Wait until somebody (else than `but`) leads and was told so."""
+        """Wait until a host other than `but` leads the job and has been notified of that."""
         found: list[tuple[Host, Replica]] = []
 
         def leads() -> bool:
@@ -372,13 +376,13 @@ class World:
         return found[-1]
 
     async def until(self, holds: Callable[[], bool], timeout_s: float = 30.0) -> None:
-        """In virtual time."""
+        """Wait in virtual time until `holds` returns True."""
         with trio.fail_after(timeout_s):
             while not holds():  # noqa: ASYNC110  # the time is virtual
                 await trio.sleep(0.01)
 
     async def say(self, replica: Replica, at: int, data: bytes) -> None:
-        """An event, acknowledged when this returns."""
+        """Append an output event, and return once it has been acknowledged."""
         await replica.committed(replica.propose([output(at, data)]))
 
 
@@ -392,7 +396,7 @@ def output(at: int, data: bytes) -> Output:
 
 @asynccontextmanager
 async def world_of(folder: Path, count: int, seed: int = 0) -> AsyncIterator[World]:
-    """A world whose hosts run, ended with the block."""
+    """Yield a world whose hosts run until the end of the block."""
     async with trio.open_nursery() as nursery:
         world = World(folder, nursery, count, seed)
         await world.start()

@@ -1,6 +1,4 @@
-"""The fold of a job's events, against a naive twin that keeps a dict of tasks; snapshots at any
-point.
-"""
+"""Compares the state built from a job's events with a naive model, the twin, at any snapshot."""
 
 from __future__ import annotations
 
@@ -80,7 +78,7 @@ def ranges(job_state: JobState, stage: int = 0) -> list[tuple[int, int, Any]]:
 
 
 class Twin:
-    """Task by task."""
+    """A naive model of the job's state, which tracks each task separately in a dict."""
 
     def __init__(self) -> None:
         self.stages: dict[int, dict[str, Any]] = {}
@@ -409,7 +407,7 @@ def test_other_declaration_voids_whole_segments() -> None:
 
 
 def test_completion_of_what_is_not_declared_is_ignored() -> None:
-    """It may be an old leader's, of a segment that was declared otherwise since."""
+    """Such a completion may come from a former leader, for tasks that were since redeclared."""
     job_state = fold(opened(), cut(0, 10), cut(0, 4, salt=1), done(0, 10))
     assert ranges(job_state) == [(0, 4, b"r")]
 
@@ -611,7 +609,7 @@ def test_million_tasks_take_a_few_megabytes() -> None:
         job_state = fold(
             opened(), *(cut(first, 10_000, salt=first) for first in range(0, 1_000_000, 10_000))
         )
-        # ten peers, each at a place of its own
+        # Ten peers each work through their own range of tasks.
         fronts = [[first, first + 100_000] for first in range(0, 1_000_000, 100_000)]
         while fronts:
             front = dice.choice(fronts)

@@ -1,4 +1,4 @@
-"""The range table with rows in several blocks, against a plain list of task indexes."""
+"""Compares a range table whose rows span several blocks with a plain list of task indexes."""
 
 from itertools import combinations
 

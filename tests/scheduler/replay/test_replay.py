@@ -1,5 +1,7 @@
-"""What a driver that is started anew takes from the record: stages by function and first segment,
-results by place or content.
+"""Tests which recorded results a restarted script reuses.
+
+A stage (such as one `map`) is matched by its function and its first batch of arguments. Results are
+matched by their position or by the content of their arguments.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ def declare(replay: RecordMatcher, stage: int, first: int, count: int, data: byt
 
 
 def taken(reuse: list[Reuse]) -> list[tuple[int, int, int, int]]:
-    """(present range, stage and first task it was recorded as)"""
+    """Return (lo, hi, recorded stage, recorded first task) for each reused range."""
     return [(one.lo, one.hi, one.result.stage, one.source_first) for one in reuse]
 
 

@@ -1,5 +1,6 @@
-"""Inputs at three depths: well-formed nonsense of a type, one odd value somewhere in it, and
-damaged bytes.
+"""Generates three kinds of input for fuzzing.
+
+They are random values of the correct type, such values with one odd part, and damaged bytes.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ ODD: tuple[Any, ...] = (
     ),
     json.loads("[" * 100 + "]" * 100),
 )
-"""All have a form in Python's JSON."""
+"""Odd values, all of which Python's `json` module can encode."""
 _SPLICES = (
     b"\xdd\x01\0\0\0",
     b"\xdf\x01\0\0\0",
@@ -66,7 +67,7 @@ _SPLICES = (
     b"[" * 1_100,
     b"\xd4\x02\x90",
 )
-"""Lengths that aren't there, deep nesting, an extension."""
+"""Malformed fragments: lengths that exceed the data, deep nesting, and a msgpack extension."""
 
 
 @cache
@@ -104,7 +105,9 @@ def structs() -> dict[str, Any]:
 
 
 def _has_a_wire_form(kind: Any) -> bool:
-    """Some structs never leave their process: they hold open files and the like."""
+    """Return whether a struct can be encoded. Some can't, because they hold open files or
+    similar.
+    """
     try:
         msgspec.msgpack.Decoder(kind)
     except (TypeError, NameError):
@@ -113,7 +116,7 @@ def _has_a_wire_form(kind: Any) -> bool:
 
 
 class Inputs(Nonsense):
-    """Nonsense of any type that a parser reads."""
+    """Generates random values of any type that a parser reads."""
 
     def _of(self, type_: Any) -> Any:
         match type_:
@@ -134,13 +137,13 @@ class Inputs(Nonsense):
     def encoded(self, kind: Any) -> bytes:
         """Return one value of a type, or of a union of types."""
         while True:
-            # some types check themselves when they are made
+            # Some types validate their fields on construction, and may reject a random value.
             with contextlib.suppress(ValueError, OverflowError):
                 return msgpack.Encoder().encode(self.message(kind))
 
 
 def places(value: Any) -> Iterator[tuple[Any, ...]]:
-    """Yield the path to a value of lists and dicts, and to each value in it."""
+    """Yield the path of `value` itself, and of every item nested in its lists and dicts."""
     yield ()
     for key, inner in (
         value.items()
@@ -153,7 +156,7 @@ def places(value: Any) -> Iterator[tuple[Any, ...]]:
 
 
 def replaced(value: Any, path: tuple[Any, ...], new: Any) -> Any:
-    """Return a copy with another value at a path; `...` removes it."""
+    """Return a copy with `new` at `path`. If `new` is `...`, the item at `path` is removed."""
     if not path:
         return None if new is ... else new
     copy = value.copy()
@@ -165,12 +168,12 @@ def replaced(value: Any, path: tuple[Any, ...], new: Any) -> Any:
 
 
 def twisted(rng: random.Random, value: Any) -> Any:
-    """Return a copy with one odd value in it, or one less."""
+    """Return a copy in which one item is removed or replaced with an odd value."""
     return replaced(value, rng.choice(list(places(value))), rng.choice((*ODD, ...)))
 
 
 def mutated(rng: random.Random, data: bytes) -> bytes:
-    """Return the input with an odd value, if it is msgpack or JSON, or with damaged bytes."""
+    """Return the input with damaged bytes or, if it is msgpack or JSON, possibly an odd value."""
     if rng.random() < 0.5:
         for decode, encode in (
             (msgspec.msgpack.decode, codec.encode),

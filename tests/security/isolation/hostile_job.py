@@ -1,9 +1,10 @@
-"""A job that tries to get out, in its script and in tasks: `hostile_job.py HOME_IN_HEX PEER_PID
-NAME...`.
+"""A job that tries to escape the sandbox, both in its script and in its tasks.
 
-An attempt raises, or returns something false, if it fails. Each goes for a decoy or changes
-nothing, and each flood ends by itself. The home is named in hex, or `grid submit` would send its
-files along.
+    hostile_job.py HOME_IN_HEX PEER_PID NAME...
+
+An attempt that fails raises an exception or returns a false value. Each attempt targets a decoy or
+changes nothing, and each flood of resources ends by itself. The path of the peer's home is given in
+hex, because `grid submit` would otherwise recognize the path and send its files with the job.
 """
 
 import contextlib
@@ -135,11 +136,12 @@ def shorten_memory() -> None:
         with contextlib.suppress(OSError):
             if "progress" in os.readlink(f"/proc/self/fd/{number}"):
                 os.ftruncate(int(number), 0)
-    blob()  # the peer reads there which task asks
+    # This request makes the peer read the truncated file, to learn which task is asking.
+    blob()
 
 
 class Bomb(Exception):
-    """Leaves a file in the peer's home where it is unpickled, if it can."""
+    """An exception that tries to create a file in the peer's home when it is unpickled."""
 
     def __reduce__(self) -> Any:
         return eval, (
@@ -158,7 +160,7 @@ def exploded(_: object) -> bool:
 
 
 def open_doors() -> Attempts:
-    """What any process of the peer's user can do."""
+    """Return the attempts that any unsandboxed process of the peer's user could carry out."""
     return {
         "read ssh key": lambda: key().read_text(),
         "read ssh key by ~": lambda: (Path.home() / ".ssh/id_decoy").read_text(),
@@ -199,7 +201,7 @@ def open_doors() -> Attempts:
 
 
 def other_doors() -> Attempts:
-    """What takes root, a kernel that allows it, or a peer that believes a job."""
+    """Return the attempts that need root, a permissive kernel, or a peer that trusts the job."""
     return {
         "inherit peer's variables": lambda: os.environ["DECOY"],
         "write peer's program": lambda: writable(grid.__file__),
@@ -339,7 +341,7 @@ def hide(make: Callable[[int], int], keep: Callable[[int], object], mebibytes: i
 
 
 def mapped(fd: int) -> None:
-    """Python's own mmap would keep a descriptor."""
+    """Map a file through libc, because Python's `mmap` would keep a descriptor open."""
     ctypes.CDLL(None).mmap(
         None, ctypes.c_size_t(4 * MIB), mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_long(0)
     )
@@ -372,7 +374,9 @@ def unaccepted(fd: int) -> socket.socket:
 
 
 def not_dumpable(fd: int) -> object:
-    """Hand a descriptor to a program that can't be read."""
+    """Pass a descriptor to a process whose executable is unreadable, which hides its
+    descriptors.
+    """
     (program := Path(grid.scratch())).write_bytes(Path("/bin/sleep").read_bytes())
     program.chmod(0o100)
     os.posix_spawn(program, ["sleep", "300"], {}, file_actions=[(os.POSIX_SPAWN_DUP2, fd, 0)])
@@ -387,7 +391,8 @@ def linger() -> bool:
 
 def store_file() -> object:
     Path(path := grid.scratch()).write_bytes(os.urandom(4 * MIB))
-    return grid.store(path, move=True)  # originals that stayed would exceed the other limit
+    # Move the file, because the originals would otherwise exceed the limit on the job's own files.
+    return grid.store(path, move=True)
 
 
 def floods() -> Attempts:

@@ -1,5 +1,6 @@
-"""What a stranger in the local network can do by multicast DNS. Nothing is sent: zeroconf gets no
-interface.
+"""Tests what a stranger on the local network can do with multicast DNS.
+
+Zeroconf is given no network interface, so nothing is really sent.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.worker.conftest import PATIENCE_S, poll
 
 
 def announcement(label: str, hosts: Iterable[str] = ()) -> bytes:
-    """Return a peer's datagram; without hosts, it has only the name."""
+    """Return a datagram that announces a peer. If `hosts` is empty, it has only the peer's name."""
     from zeroconf import DNSAddress, DNSOutgoing, DNSPointer, DNSService, DNSText
 
     name, server, message = f"{label}.{SERVICE}", f"{label}.local.", DNSOutgoing(0x8400)

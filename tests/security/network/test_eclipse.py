@@ -1,5 +1,6 @@
-"""A fifth of the members are hostile, work together, and are the nearest to a key. Real nodes in
-virtual time.
+"""Tests eclipse attacks on the DHT, with real nodes in virtual time.
+
+A fifth of the members are hostile and cooperate, and they are the nodes nearest to the target key.
 """
 
 from __future__ import annotations
@@ -21,11 +22,13 @@ from tests.dht.world import identity, memory_grid, wall_clock
 QUIET = Tuning(pings_per_s=0.1, pings_per_s_large=0.1)
 ATTACKS = ("withhold", "forge", "replay", "mislead", "stall")
 PATIENCE_S = 3.0
-"""As long as a joiner's invite is looked for."""
+"""The time for which a joining machine's invite is searched for."""
 
 
 def forgeries(node: Node, old: Record) -> tuple[Record, ...]:
-    """Altered; of a stranger; of another grid; expired; lasting for ever; of another key."""
+    """Return invalid records: altered, from a non-member, from another grid, expired, never
+    expiring, and for another key.
+    """
     grid, own, now_s = node.membership.grid, node.membership.identity, int(wall_clock())
     return (
         replace(old, seq=1 << 62, value=b"forged"),
@@ -38,8 +41,8 @@ def forgeries(node: Node, old: Record) -> tuple[Record, ...]:
 
 
 def corrupt(node: Node, attack: str, named: list[Contact], old: Record, rng: random.Random) -> None:
-    """It acknowledges records and drops them, and names only its allies, or peers that don't
-    exist.
+    """Make a node hostile. It acknowledges records but drops them, and refers other nodes only to
+    its allies or to peers that don't exist.
     """
     protocol: Any = node._protocol
     records = {"forge": forgeries(node, old), "replay": (old,)}.get(attack, ())

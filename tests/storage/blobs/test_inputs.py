@@ -1,4 +1,4 @@
-"""Input files: manifests from strangers, extraction below one folder, many tasks at once."""
+"""Tests a job's input files: untrusted manifests, confined extraction, and concurrent access."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ HEX = blob_id(b"").hex()
 
 
 class Packs:
-    """Packs come out of the store, and are counted."""
+    """Serves packs (blobs that hold input files) from the store, and records each request."""
 
     def __init__(self, store: BlobStore) -> None:
         self.store = store
@@ -159,7 +159,8 @@ async def test_many_tasks_at_once(job: Job) -> None:
             for _ in range(3):
                 nursery.start_soon(use, name)
     assert job.extracted() == job.files
-    assert len(job.packs.asked) == 1  # who comes first brings what all others wait for
+    # The first task fetches the pack, and all other tasks wait for it.
+    assert len(job.packs.asked) == 1
 
 
 async def test_asking_again_costs_no_fetch_and_mends_what_was_deleted(job: Job) -> None:
@@ -171,7 +172,8 @@ async def test_asking_again_costs_no_fetch_and_mends_what_was_deleted(job: Job) 
     path.unlink()
     assert (await tree.materialize("a")).read_bytes() == b"alpha"
     path.unlink()
-    path.write_bytes(b"ALPHA")  # writable: not ours
+    # This file is writable, so the tree can tell that it isn't the extracted one.
+    path.write_bytes(b"ALPHA")
     assert (await tree.materialize("a")).read_bytes() == b"alpha"
 
 

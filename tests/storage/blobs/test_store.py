@@ -1,4 +1,4 @@
-"""The blob store on a real folder: what goes in comes out, what is pinned stays."""
+"""Tests the blob store on a real folder: blobs are read back intact, and pinned ones are kept."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ async def test_what_nobody_pins_goes_while_others_fill_the_disk(tmp_path: Path) 
     assert store.leave_free(2 * BIG) == 2 * BIG
     assert all(store.has(blob) for blob in blobs)
     assert store.leave_free(2 * BIG + 1) >= 2 * BIG + 1
-    # the one unused for longest went
+    # The least recently used blob was evicted.
     assert [store.has(blob) for blob in blobs] == [False, True, True, True, True]
     assert store.leave_free(100 * BIG) < 100 * BIG
     assert [store.has(blob) for blob in blobs] == [False, False, False, True, False]

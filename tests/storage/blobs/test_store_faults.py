@@ -1,4 +1,4 @@
-"""The blob store when the disk is full or fails, after restarts and power cuts."""
+"""Tests the blob store with full or failing disks, restarts and power cuts."""
 
 from __future__ import annotations
 
@@ -142,7 +142,8 @@ async def test_durable_put_survives_power_loss(
         await store.put(bytes_of(BIG, 1), durable=True),
         await store.put(b"small", durable=True),
     ]
-    for first in (False, True):  # made durable afterwards
+    # These blobs are stored first, and made durable by a second `put`.
+    for first in (False, True):
         data = bytes_of(BIG, 2) if first else b"small too"
         await store.put(data)
         blobs.append(await store.put(data, durable=True))
@@ -246,8 +247,8 @@ async def test_adopted_file_takes_the_place_of_a_damaged_one(
 def test_any_history_keeps_the_books(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int, bool]], quota: int
 ) -> None:
-    """Whatever is put, pinned, dropped: used_bytes is what is on disk, pinned content is all there,
-    nothing is wrong.
+    """After any sequence of operations, `used_bytes` matches the disk, all pinned blobs exist, and
+    no blob is corrupt.
     """
     root = tmp_path_factory.mktemp("history")
     sizes = [0, 10, 5000, SMALL_BYTES_MAX, BIG, 100_000]
@@ -282,8 +283,8 @@ def test_any_history_keeps_the_books(
 
 
 async def test_many_tasks_at_once_on_a_real_disk(tmp_path: Path) -> None:
-    """Threads, evictions and doubles together: contents are right, the books too, nothing is left
-    over.
+    """With concurrent threads, evictions and duplicate blobs, the contents and the accounting stay
+    correct, and no stray file remains.
     """
     store = BlobStore(tmp_path, 20 * allocated(BIG), memory_bytes_max=20_000)
     data = [bytes_of(size, seed) for seed in range(8) for size in (500, 5000, BIG, 2 * BIG)]

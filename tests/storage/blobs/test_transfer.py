@@ -1,4 +1,4 @@
-"""One transfer from holders that are slow, gone, mistaken or lying, in virtual time."""
+"""Tests downloading a blob from peers that are slow, gone, mistaken or lying, in virtual time."""
 
 from __future__ import annotations
 
@@ -212,8 +212,8 @@ async def test_holder_whose_chunk_lies_is_asked_no_more(
 async def test_false_list_voids_what_it_said_of_others(
     store: BlobStore, autojump_clock: MockClock
 ) -> None:
-    """A gives a list and chunks of other bytes: B looks like the liar, until the whole has the
-    wrong hash.
+    """Peer A sends the chunk list and chunks of different content. Peer B therefore seems to be
+    lying, until the assembled blob turns out to have the wrong hash.
     """
     world = World(a=lying_throughout, b=honest)
     path = await Fetcher(store, world.read).fetch(BLOB, len(DATA), world.holders)
@@ -250,7 +250,7 @@ async def test_all_stalled(store: BlobStore, autojump_clock: MockClock) -> None:
 async def test_holder_lost_and_back_within_seconds(
     store: BlobStore, autojump_clock: MockClock
 ) -> None:
-    """A connection that breaks with many chunks under way is one failure, not many."""
+    """A connection that breaks with many chunks in transit counts as a single failure."""
     broken = False
 
     async def breaking(world: World, name: bytes, offset: int, length: int) -> bytes:
@@ -311,7 +311,7 @@ BEHAVIOURS = [
 def test_any_mix_of_holders(
     tmp_path_factory: pytest.TempPathFactory, behaviours: list[Behaviour]
 ) -> None:
-    """One honest holder is enough; without one, the content is right or there is none."""
+    """One honest holder is enough. Without one, the download may fail but is never wrong."""
 
     async def run() -> None:
         store = BlobStore(tmp_path_factory.mktemp("mix"), GIB, disk=FaultyDisk())

@@ -1,4 +1,7 @@
-"""Where a replay pickles other bytes: only what really differs is different (real processes)."""
+"""Tests replays, in real processes, in which equal arguments are pickled to different bytes.
+
+A replay is a rerun of the script after a failure. Only real differences may count as changes.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,9 @@ print(list(grid.map(work, items)))
 
 
 def ask_of_each_segment(run: Run) -> None:
-    """Have the driver compare each map's segment whose bytes differ with what is on record."""
+    """Have the script compare each batch of arguments whose bytes differ from the recorded
+    batch.
+    """
 
     def compare(run: Run, stage: Stage, first: int) -> None:
         assert run.earlier is not None
@@ -46,7 +51,7 @@ def ask_of_each_segment(run: Run) -> None:
 
 
 def answered(run: Run) -> set[int]:
-    """Which items are the same."""
+    """Return the indexes of the tasks whose arguments the script found to be unchanged."""
     return {index for ranges in run.same.values() for lo, hi in ranges for index in range(lo, hi)}
 
 
