@@ -1,17 +1,19 @@
-"""Jobs on the networks that people have: four peers of four slots behind emulated links, beside the
-submitter's machine alone.
+"""Times jobs on typical networks, and compares the times with those of a single machine.
 
-    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray] [--runs
-        N] [--json FILE]
+    python -m benchmarks networks [--only ROW …] [--links lan wifi home] [--rivals dask ray]
+                                  [--runs N] [--json FILE]
 
-Needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2,
-vde-wirefilter), which delay and lose packets also where the kernel can't. Each peer has a network
-namespace of its own; nothing outside them is sent anything.
+The grid has four peers (daemons) with four task slots each, behind emulated network links. Each job
+is one row of the printed table.
 
-What is shown is the time that `grid submit network_jobs.py` takes, and its ratio to the same
-command on a machine that knows no others. At most 1.1 is wanted. Dask and Ray, where they are
-installed (`uv sync --extra bench`), run the same jobs on the LAN; their time is that of the whole
-script, too.
+The benchmark needs root, `ip` and `tc` (Debian: iproute2), and `vde_switch` and `wirefilter` (vde2,
+vde-wirefilter). The last two delay and drop packets even if the kernel can't. Each peer has its own
+network namespace, and no traffic leaves those namespaces.
+
+The table shows the time that `grid submit network_jobs.py` takes, and its ratio to the time of the
+same command on a single machine. The target is a ratio of at most 1.1. If Dask and Ray are
+installed (`uv sync --extra bench`), they run the same jobs on the LAN. Their times also cover the
+whole script.
 """
 
 from __future__ import annotations
@@ -47,8 +49,9 @@ BYTES = {"both_ways": MB, "file": 100 * MB, "results": 10 * MB}
 
 
 class Line(NamedTuple):
-    """What lies between a machine and the others. Round trips between two machines take four times
-    `delay_ms`.
+    """The properties of the link between one machine and the switch.
+
+    A round trip between two machines crosses a link four times, so it takes four times `delay_ms`.
     """
 
     delay_ms: float = 0.0
@@ -60,7 +63,8 @@ class Line(NamedTuple):
 
 LINKS = {
     "lan": Line(),
-    "wifi": Line(2.0, 0.5, 0.5, 40, 40),  # of four passages, 2 % are lost
+    # A round trip crosses a link four times, so about 2 % of round trips lose a packet.
+    "wifi": Line(2.0, 0.5, 0.5, 40, 40),
     "home": Line(13.5, 1.0, 0.0, 10, 50),
 }
 HOME_FILE_BYTES = 20 * MB
@@ -72,8 +76,9 @@ def shell(*words: str) -> None:
 
 
 class Network:
-    """Machines behind lines of one kind, joined by a switch. Each has a namespace and the address
-    of its number.
+    """Emulated machines that are connected to one switch by links of the same kind.
+
+    Each machine has its own network namespace, and an address that is derived from its number.
     """
 
     def __init__(self, line: Line, machines: int, folder: Path) -> None:
@@ -121,7 +126,7 @@ class Network:
 
     @contextlib.contextmanager
     def roaming(self, i: int) -> Iterator[None]:
-        """Meanwhile lose all packets of a machine for DROP_S, again and again."""
+        """During the block, repeatedly drop all packets of machine `i` for DROP_S seconds."""
         over = threading.Event()
 
         def roam() -> None:
@@ -184,9 +189,7 @@ class Network:
             shell("tc", "-n", where, "qdisc", "add", "dev", interface, "root", "tbf", *bucket)
 
     def _delay(self, i: int) -> None:
-        """Put a cable between the machine's port and the hub that passes packets on late, and loses
-        some.
-        """
+        """Connect the machine to the hub through a virtual cable that delays and drops packets."""
         ends = (f"near{i}", f"far{i}")
         for end, bridge in zip(ends, (f"cable{i}", "hub"), strict=True):
             if bridge != "hub":
@@ -223,10 +226,10 @@ class Network:
 
 
 def seconds(row: str, size: int, first: Any) -> float:
-    """Submit one row's job and return what it took."""
+    """Submit one row's job, and return its duration in seconds."""
     options = []
     if row == "file":
-        # new each time, or the peers would have it
+        # The content is new in each run, because the peers would otherwise have it cached.
         (first.folder / "input.bin").write_bytes(os.urandom(size))
         options = ["--file", "input.bin"]
     script = shutil.copy(network_jobs.__file__, first.folder)
@@ -244,10 +247,9 @@ def seconds(row: str, size: int, first: Any) -> float:
 def measured(
     link: str, machines: int, rows: Sequence[str], runs: int
 ) -> Iterator[tuple[str, int, float, str]]:
-    """Yield each row's size, seconds (the median of its runs), and who did how many of the last
-    run's tasks.
+    """Yield each row's name, its input size, its median time in seconds, and a summary of how many
+    tasks each peer did in the last run.
     """
-    # not by its name: that module is none of the job's
     grids: Any = importlib.import_module("tests.e2e.grids")
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -278,7 +280,8 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
     with (
         tempfile.TemporaryDirectory() as name,
         Network(LINKS["lan"], PEERS, folder := Path(name)) as network,
-        grids.Grid(folder) as keeper,  # ends processes with all that they have started
+        # The keeper ends the processes together with all their descendants.
+        grids.Grid(folder) as keeper,
     ):
         head, work = network.address(0), folder / "work"
         work.mkdir()
@@ -287,8 +290,8 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
             "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0",
         }
         for i in range(PEERS):
-            # Ray keeps what it has fetched at the same path on all machines, so each needs its own
-            # folder there.
+            # Ray stores fetched data at the same path on every machine, so each emulated machine
+            # needs its own folder mounted at that path.
             (own := folder / f"disk{i}").mkdir()
             mount = ["sh", "-c", f'mount --bind {own} {folder / "disk0"} && exec "$@"', "sh"]
             variables["RAY_TMPDIR"] = str(folder / "disk0")
@@ -317,7 +320,8 @@ def of_rival(engine: str, rows: Sequence[str], runs: int) -> Iterator[tuple[str,
             )
             return time.time() - began_s
 
-        once("reach")  # waits until the cluster stands
+        # This waits until the cluster is up.
+        once("reach")
         for row in rows:
             yield row, median(once(row) for _ in range(runs))
 
@@ -353,7 +357,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     lone = [row for row in options.only if row not in ("reach", "roaming")]
     alone = {row: took_s for row, _, took_s, _ in measured("lan", 1, lone, options.runs)}
     for link in options.links:
-        own = [row for row in lone if (link, row) == ("home", "file")]  # its file is smaller
+        # The "file" row has a smaller input on the home link.
+        own = [row for row in lone if (link, row) == ("home", "file")]
         here = alone | {
             row: took_s
             for row, _, took_s, _ in (measured(link, 1, own, options.runs) if own else ())

@@ -1,8 +1,12 @@
-"""Measures one machine's worker processes: start, calls a second by bundle size, memory. `python
-benchmarks/workers.py`.
+"""Measures the start time, throughput and memory of one machine's worker processes.
 
-Prints a table; nothing is asserted. Figures of shared machines scatter: compare only within one
-run.
+    python benchmarks/workers.py
+
+Throughput is measured for several bundle sizes. A bundle is a batch of calls that a worker receives
+at once. Workers are forked from a process called the fork server.
+
+The benchmark prints a table and asserts nothing. Timings vary on shared machines, so compare
+figures only within one run.
 """
 
 from __future__ import annotations
@@ -29,18 +33,18 @@ from grid.worker.processes.pool import Child, JobProcesses, WorkerPool
 
 SEGMENT_BYTES = 64 << 10
 DEPTH = 2
-"""Runs that a worker has at once."""
+"""The number of bundles that a worker holds at once."""
 
 
 def setup(folder: str) -> wire.Setup:
-    """Of a job that does nothing else."""
+    """Return the settings of a minimal job in `folder`."""
     return wire.Setup(
         "worker", "00" * 16, "benchmark", "", 1, f"{folder}/job.py", (), folder, folder
     )
 
 
 def pss_kib(pid: int) -> int:
-    """Proportional set size of a process."""
+    """Return the proportional set size (PSS) of a process in KiB."""
     for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
         if line.startswith("Pss:"):
             return int(line.split()[1])
@@ -48,15 +52,16 @@ def pss_kib(pid: int) -> int:
 
 
 def median_ms(times_s: list[float]) -> str:
-    """Median and worst."""
+    """Format the median and the worst of the times in milliseconds."""
     return f"{1e3 * statistics.median(times_s):.1f} ms (worst {1e3 * max(times_s):.1f})"
 
 
 async def starts(pool: WorkerPool, folder: str, rounds: int) -> None:
-    """How long jobs and workers take to start."""
+    """Print how long jobs and workers take to start."""
     opens, workers, firsts = [], [], []
     for _ in range(rounds):
-        await trio.sleep(0.3)  # a spare server is there again
+        # Give the pool time to start a new spare fork server.
+        await trio.sleep(0.3)
         began = time.perf_counter()
         job = await pool.open_job(setup=setup(folder))
         opens.append(time.perf_counter() - began)
@@ -96,7 +101,7 @@ async def calls(child: Child, bundle: int, bundles: int) -> float:
 async def throughput(
     job: JobProcesses, functions: dict[str, Callable[..., Any]], budget_s: float
 ) -> None:
-    """Calls a second by bundle size, and the round trip of one call."""
+    """Print the calls per second for each bundle size, and the round-trip time of one call."""
     for name, function in functions.items():
         child = await job.start_worker()
         child.post(wire.Function(0), dump_function(function))
@@ -118,12 +123,12 @@ def increment(x: int) -> int:
 
 
 def pair(x: int) -> tuple[int, int]:
-    """A result that is pickled by itself."""
+    """Return a tuple, which is pickled separately instead of in a batch as numbers are."""
     return x, x
 
 
 def with_random(x: int) -> int:
-    """In a process where `random` is imported: each task is seeded."""
+    """Run a trivial task that imports `random`, so that the worker seeds it for each task."""
     import random
 
     assert random
@@ -131,7 +136,7 @@ def with_random(x: int) -> int:
 
 
 async def memory(job: JobProcesses) -> None:
-    """What idle processes take."""
+    """Print how much memory idle processes use."""
     children = [await job.start_worker() for _ in range(4)]
     sizes = [pss_kib(child.pid) / 1024 for child in children]
     print(f"idle worker (1 of 4), PSS        {statistics.median(sizes):.1f} MB")
@@ -142,13 +147,13 @@ async def memory(job: JobProcesses) -> None:
 
 
 def fork_servers() -> list[int]:
-    """Their pids: the children of this process."""
+    """Return the process ids of the fork servers, which are this process's children."""
     pid = os.getpid()
     return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 async def main(budget_s: float, rounds: int) -> None:
-    """Run all."""
+    """Run all measurements."""
     pool = WorkerPool()
     with tempfile.TemporaryDirectory() as folder:
         async with trio.open_nursery() as nursery:

@@ -1,10 +1,10 @@
-"""Publishes invites' grants in the DHT, so that a machine can join while its inviter is offline.
+"""Publishes grants in the DHT, so that an invited machine can join while its inviter is offline.
 
-A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). It is
-stored as a record under the id of the invite's public key. The inviter's certificate chain would
-not fit into the same datagram, so the record omits the chain. Every peer that stores a record also
-keeps the chain of the member that signed the record. A reader fetches the chain from the storing
-peer, and uses it to verify the grant.
+A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). The
+grant is stored as a record under the id of the invite's public key. The inviter's certificate chain
+would not fit into the same datagram, so the record omits the chain. However, every peer that stores
+a record also keeps the chain of the member that signed the record. A reader therefore fetches the
+chain from the storing peer, and uses it to verify the grant.
 
 The uses of an invite are counted by `dht.core.roster`, not here.
 """
@@ -47,7 +47,10 @@ def register(node: Node) -> None:
 
 
 async def publish_grant(node: Node, grant: Grant) -> int:
-    """Publish this node's own grant until it expires. Return how many peers acknowledged it."""
+    """Publish a grant that this node has signed, and return how many peers acknowledged it.
+
+    The grant stays published until it expires.
+    """
     if grant.chain[-1].key != node.membership.identity.public:
         raise MembershipError("only the inviter can publish its grant")
     value = encode(msgspec.structs.replace(grant, chain=()))

@@ -25,10 +25,12 @@ from trio.abc import HalfCloseableStream
 from dht.address import Address as Address
 
 DATAGRAM_BYTES_MAX = 1_400
-"""The size of the largest datagram. It avoids fragmentation on Ethernet, PPPoE and WireGuard."""
+"""The size limit for a datagram. It is low enough to avoid fragmentation on Ethernet, PPPoE and
+WireGuard.
+"""
 RECEIVE_BUFFER_BYTES = 2_048
-"""The size of the buffer for one datagram, which exceeds that of every valid datagram. A datagram
-that doesn't fit is truncated and then rejected.
+"""The size of the buffer for one datagram. Every valid datagram is smaller. A datagram that doesn't
+fit is truncated and then rejected.
 """
 SOCKET_BUFFER_BYTES = 1 << 20
 """The size of the kernel's UDP buffers, which must hold a burst of replies while the peer is

@@ -1,4 +1,4 @@
-"""Writes the manual's references of the commands and of the Python API from the code.
+"""Generates the manual's command reference and Python API reference from the code.
 
     uv run python -m docs.generate
 
@@ -56,7 +56,7 @@ def wrapped(text: str) -> Iterator[str]:
 
 
 def escaped(text: str) -> str:
-    """Return a help text in which Markdown finds no markup, except for code in backticks."""
+    """Escape the Markdown markup in a help text, except for code in backticks."""
     return re.sub(r"(`[^`]*`)|([*<])", lambda found: found[1] or f"\\{found[2]}", text)
 
 
@@ -73,7 +73,7 @@ def link(name: str, kind: str = "") -> str:
 
 
 def commands_page() -> Iterator[str]:
-    """Yield the paragraphs of the reference of the commands."""
+    """Yield the paragraphs of the command reference."""
     root = _command("")
     yield from ("# Commands", NOTICE, COMMANDS_INTRODUCTION)
     for panel, group in groupby(root.commands.items(), lambda item: item[1].rich_help_panel):
@@ -129,7 +129,7 @@ def meaning(parameter: Any, hint: Any) -> str:
 
 
 def api_page() -> Iterator[str]:
-    """Yield the paragraphs of the reference of the Python API."""
+    """Yield the paragraphs of the Python API reference."""
     public = {f"grid.{name}": getattr(grid, name) for name in sorted(grid.__all__)}
     functions = {name: each for name, each in public.items() if not isinstance(each, type)}
     others = {name: each for name, each in public.items() if name not in functions}
@@ -164,7 +164,10 @@ def api_page() -> Iterator[str]:
 
 
 def class_section(node: ast.ClassDef, scope: dict[str, Any]) -> Iterator[str]:
-    """Yield a class's bases, docstring, attributes and methods. `scope` is its module's."""
+    """Yield a class's bases, docstring, attributes and methods.
+
+    `scope` holds the global names of the class's module.
+    """
     bases = [base for base in map(ast.unparse, node.bases) if not base.startswith("_")]
     yield f"```python fragment\nclass {node.name}({', '.join(bases)}): ...\n```".replace("()", "")
     yield from paragraphs(ast.get_docstring(node))

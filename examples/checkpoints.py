@@ -1,9 +1,9 @@
-"""A long job that saves how far it came, and goes on from there when it is started again.
+"""A long job that saves its progress, and continues from there when it is started again.
 
-    grid submit checkpoints.py       # run it again: it goes on with the next numbers
+    grid submit checkpoints.py       # run it again to continue with the next numbers
 
-Counts prime numbers, a block at a time. After each few blocks the count is saved in primes.json
-beside the script.
+The script counts prime numbers, one block of numbers at a time. Every few blocks, it saves the
+count in primes.json next to the script.
 """
 
 import json
@@ -16,7 +16,7 @@ BLOCK, BLOCKS_A_RUN, BLOCKS_A_SAVE = 20_000, 12, 4
 
 
 def count_primes(start):
-    """Primes in [start, start + BLOCK), by a sieve."""
+    """Count the primes in [start, start + BLOCK) with a sieve."""
     sieve = bytearray([1]) * BLOCK
     for divisor in range(2, int((start + BLOCK) ** 0.5) + 1):
         first = max(divisor * divisor, -(-start // divisor) * divisor)

@@ -1,9 +1,8 @@
-"""Run an external program over many inputs: here `awk`, which counts the answers in a compressed
-log.
+"""Run an external program on many inputs. Here `awk` counts the status codes in compressed logs.
 
     grid submit external.py
 
-Any program that is installed on the machines will do, or one that lies beside the script.
+You can run any program that is installed on the machines or is stored next to the script.
 """
 
 import subprocess

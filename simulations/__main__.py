@@ -1,4 +1,4 @@
-"""`python -m simulations`: run one world, or a swarm of them."""
+"""The entry point of `python -m simulations`, which runs one or many simulated grids."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def logs(
 
 
 def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str, Any]:
-    """Show the output and progress events in `stream`, and return the request's result.
+    """Show the output and progress that arrive in `stream`, and return the peer's final reply.
 
     If `text` is given, the output is appended to it instead of being printed.
     """

@@ -77,7 +77,7 @@ class Console:
         self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
 
     def restore(self) -> None:
-        """Reset the colours and cursor visibility that a job's output has set on the terminal."""
+        """Undo any changes that a job's output made to the terminal's colours and cursor."""
         if undo := self._screen.restore():
             with contextlib.suppress(OSError, ValueError):
                 print(

@@ -65,8 +65,8 @@ class Admitted(Struct, frozen=True, tag=1):
 class Revocation(Struct, frozen=True, tag=2):
     """A statement by which an admin removes `keys` from the grid.
 
-    The members that those keys invited, directly or indirectly, are removed too, except for the
-    members in `kept`.
+    The members that those keys invited, directly or indirectly, are removed too, except for those
+    listed in `kept`.
     """
 
     chain: Chain
@@ -139,7 +139,7 @@ def make_claim(identity: Identity, name: str, title: Invite | Chain) -> Claim:
 def self_admitted(
     chain: Chain, member: Identity, name: str, issuer: Identity, now_s: float
 ) -> Admitted:
-    """Return an admission that records the name of a member that had no invite.
+    """Return an admission that records the name of a member who joined without an invite.
 
     Such a member is the machine that started the grid, or a recovery key (an admin's key that is
     kept in a file for emergencies).

@@ -6,15 +6,16 @@ peers' requests to the handler in `dht.kademlia.protocol`.
 - No input can stop the receive loop. A datagram that is malformed, addressed to another peer or
   wrongly signed is counted and dropped.
 - Rate limits apply before a request's signature is verified (see `dht.kademlia.throttle`).
-- Source addresses can be forged. A sender that has not proven its address with a token (see
-  `dht.core.tokens`) therefore gets an answer that is no longer than its request.
+- Source addresses can be forged. An attacker could use that to direct large answers at a victim. A
+  sender must therefore prove its address by echoing an address token that was sent there (see
+  `dht.core.tokens`). Until then, an answer is never larger than the request.
 - A request is sent up to three times with the same message id. A cancelled request leaves no state.
 - Timeouts follow the measured round-trip times, including those of late answers, so overload does
   not cause ever more retransmissions.
-- The number of outgoing requests is bounded. The handler is synchronous, so an incoming datagram
-  never starts a task.
-- A repeated request is answered again, because the first answer may have been lost. It could be a
-  replay, so it does not count as proof that its sender is alive.
+- The number of outgoing requests is bounded. Incoming requests can't pile up either, because the
+  handler is synchronous and starts no task.
+- A repeated request is answered again, because the first answer may have been lost. An attacker
+  could have recorded and resent the request, so it does not prove that its sender is alive.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ already be in the socket's buffer, so the wait is repeated once.
 """
 RETRIES_MAX = 2
 """The most times that one request is repeated because the receiver demands a new address token. A
-correct peer never demands more repetitions.
+well-behaved peer never demands more repetitions.
 """
 REQUESTS_MAX = 512
 """The most outgoing requests in flight. Further callers wait."""
@@ -73,8 +74,8 @@ GIVEN_UP_MAX = 256
 sample.
 """
 SEEN_MAX = 8_192
-"""The most message ids that are remembered to detect replays. Requests that are older than two
-minutes are rejected anyway, because their tokens have expired.
+"""The most message ids that are remembered to detect replayed requests. Only recent ids are needed,
+because a request that is older than two minutes is rejected for its expired token.
 """
 
 
@@ -239,8 +240,9 @@ class Rpc:
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
-            # Forget the failed request. Otherwise an eavesdropper that knows its id could make this
-            # peer verify forged answers indefinitely.
+            # If the request has already timed out, stop watching for a late answer to it. Otherwise
+            # an eavesdropper that knows its id could make this peer verify forged answers
+            # indefinitely.
             self._given_up.pop(id_, None)
             raise Dropped("bad_signature") from None
         pending.answer = (sender, envelope.packet)
@@ -264,7 +266,9 @@ class Rpc:
         return seal(self._membership.grid, self._membership.identity, packet)
 
     def has_token(self, contact: Contact) -> bool:
-        """Return whether this peer has a token, possibly expired, from the contact's address."""
+        """Return whether the contact has given this peer an address token, which may have
+        expired.
+        """
         state = self.states.peek(contact.id)
         return state is not None and state.token_address == contact.address
 

@@ -38,20 +38,22 @@ class Tuning:
     contacts. The pause starts at 0.5 s and doubles.
     """
     rebootstrap_s: float = 30.0
-    """The interval at which silent addresses are tried again, so that a partitioned grid
-    reunites.
+    """The interval at which known addresses that don't answer are tried again, so that the parts of
+    a split grid find each other.
     """
     replicate_s: float = 5.0
     """The interval at which a batch of stored records is copied to new neighbours that need
     them.
     """
     reoffer_s: float = 900.0
-    """The interval at which a node resends the records whose keys are near its id to all peers that
-    should store them.
+    """The interval at which a node resends each record whose key is near the node's id. The record
+    is sent to all peers that should store it.
     """
     republish_s_max: float = 600.0
     """The longest interval at which a node publishes its own records again. The interval starts at
     30 s and doubles.
     """
     save_s: float = 2.0
-    """The interval at which the contacts are saved if they have changed. They take at most 4 KB."""
+    """The interval at which the contacts are saved if they have changed. The saved contacts take at
+    most 4 KB.
+    """

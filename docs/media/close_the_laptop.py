@@ -3,9 +3,9 @@ finishes.
 
     uv run docs/media/close_the_laptop.py
 
-Nothing in the recording is staged but the names: three peers run on this machine, the "laptop"
-among them is killed in the middle of the job, and both panes show real terminals. Time is shown as
-it passes, at `FRAMES_PER_S`; while nothing changes on either screen, no frame is added.
+Only the machines' names are made up. Three peers (the grid's daemons) run on this machine, and the
+one named "laptop" is killed in the middle of the job. Both panes show real terminals. The recording
+runs in real time at `FRAMES_PER_S`, but no frame is added while both screens are unchanged.
 """
 
 # /// script
@@ -54,7 +54,7 @@ FONT_SIZE = 13
 
 
 class Terminal:
-    """A terminal of one machine, whose programs find that machine's peer."""
+    """The terminal of one simulated machine. Its commands connect to that machine's peer."""
 
     def __init__(self, home: str, prompt: str, lines: int) -> None:
         self.screen = pyte.Screen(COLUMNS, lines)
@@ -100,7 +100,7 @@ class Terminal:
 
     @property
     def busy(self) -> bool:
-        """Whether a program runs in it."""
+        """True while a program is running in the terminal."""
         return self._program is not None
 
     def interrupt(self) -> None:
@@ -114,7 +114,7 @@ class Terminal:
 
 
 class Film:
-    """The frames so far; both terminals and a caption on each."""
+    """The frames recorded so far. Each frame shows both terminals and a caption."""
 
     def __init__(self, folder: str) -> None:
         self.folder = folder
@@ -128,7 +128,7 @@ class Film:
         self._frames: list[tuple[Image.Image, float]] = []
 
     def frame(self, lasts_s: float = 1 / FRAMES_PER_S) -> None:
-        """Take a picture."""
+        """Record one frame."""
         for terminal in self.terminals.values():
             terminal.read()
         picture = self._draw()
@@ -137,14 +137,14 @@ class Film:
         self._frames.append((picture, lasts_s))
 
     def roll(self, seconds: float) -> None:
-        """Record for so long."""
+        """Record frames for `seconds`."""
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             self.frame()
             time.sleep(1 / FRAMES_PER_S)
 
     def hold(self, seconds: float) -> None:
-        """Let the last picture stand."""
+        """Keep the last frame on screen for `seconds`."""
         picture, lasts_s = self._frames[-1]
         self._frames[-1] = picture, lasts_s + seconds
 
@@ -272,7 +272,7 @@ def main() -> None:
 
 
 def finished(folder: str) -> str:
-    """Return the lines of the desk's job list that say finished."""
+    """Return the lines for finished jobs in the job list of the machine named "desk"."""
     environment = {**os.environ, "GRID_HOME": f"{folder}/desk"}
     found = subprocess.run(
         [GRID, "jobs"], env=environment, capture_output=True, text=True, check=True

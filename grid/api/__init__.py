@@ -21,6 +21,6 @@ Internal parts:
 - `analysis/` inspects the user's functions, for example to find out what they capture.
 - `remote_files/` reads and writes files whose contents the peer holds.
 - `patches.py` is the registry of the library functions that the grid wraps.
-- `needs.py` declares which optional protocol features a peer must support to run the job.
+- `needs.py` declares which optional protocol features a peer must support to run the script's job.
 - `client.py` keeps an old import path working.
 """

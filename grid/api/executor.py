@@ -3,8 +3,8 @@
 It lets existing code and libraries use the grid in place of a process pool, and follows the
 standard documentation of executors. It makes its calls through `grid.api.calls`.
 
-With `max_workers`, at most that many calls are on the grid at a time. The others wait in a backlog,
-where they can still be cancelled. When a call ends, some thread must send the next one:
+If `max_workers` is set, at most that many calls are on the grid at a time. The other calls wait in
+a backlog, where they can still be cancelled. When a call ends, some thread must send the next one:
 
 - The reader, which is the thread that receives all results, can't do it. Sending pickles the
   arguments, which runs the user's code, and the reader must never do that.
@@ -45,8 +45,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 PREPARED_MAX = 64
-"""The number of `_Prepared` wrappers that an executor caches, so that each function is sent
-once.
+"""The number of `_Prepared` wrappers that an executor caches. Reusing a function's wrapper avoids
+sending the function to the workers again.
 """
 _calls = itertools.count()
 
@@ -89,8 +89,9 @@ class _Call(NamedTuple):
 class _EarlierNames(TypedDict, total=False):
     """Keywords of `Executor` that programs written for the first release may pass.
 
-    That release's only parameter was `call_options`. The first position belongs to `max_workers`,
-    so `Executor` accepts options both in that position and under this keyword.
+    That release's only parameter was `call_options`. Programs passed it either as the first
+    argument or by keyword. `Executor` therefore accepts options in place of its first argument,
+    `max_workers`, and also under the keyword `call_options`.
     """
 
     call_options: Options | None
@@ -254,8 +255,8 @@ class Executor(concurrent.futures.Executor):
             futures = list(self._futures.values())
             stages = list(self._stages)
         if cancel_futures:
-            # Without a limit we don't know which calls are running, so we assume that the oldest
-            # are.
+            # Without `max_workers` we don't know which calls are running, so we assume that the
+            # oldest calls are the running ones.
             for future in (
                 futures if self._limit is not None else futures[slots() :] if futures else ()
             ):
@@ -494,8 +495,8 @@ _numbered: tuple[int, ...] = (-1, -1, 0, -1)
 
 
 def _number_initializer() -> tuple[int, ...]:
-    """Return a new key for an executor's initializer. The keys repeat in every run of the
-    script.
+    """Return a new key for an executor's initializer. Every run of the script produces the same
+    sequence of keys.
     """
     global _numbered
     task = current().task

@@ -5,18 +5,21 @@ some of their calls, such as `os.chdir` or `open`, and so it wraps those functio
 docs/reference/patches.md lists the patches and their reasons, and a test compares that list with
 real processes. No other module assigns to a function of the standard library or of a package.
 
-A function gets one wrapper, however many parts of the grid are interested in it. They register with
-`notify`, `observe` or `replace`. The wrapper should be indistinguishable from the original:
+A function gets one wrapper, however many parts of the grid are interested in it. Those parts
+register with `notify`, `observe` or `replace`. The wrapper should be indistinguishable from the
+original:
 
 - It is an object, not a function, so it binds as a method only if the original does.
 - It takes all attributes from the original, including `__class__`. It therefore has the same name,
   docstring and signature, and it is pickled to the same bytes.
-- It equals the original and has the same hash, so it is a member of sets like `os.supports_fd`.
+- It equals the original and has the same hash, so it is found in sets that hold the original, such
+  as `os.supports_fd`.
 - Arguments reach the original unchanged, so the original raises the errors for invalid arguments.
 - Tracebacks and warnings name the caller's line. Patches from `notify` and `replace` add no frame
   to the stack at all. For patches from `observe`, see `_forwarder`.
 
-Only `is` and `type()` can distinguish the two. Patches last until the process ends.
+Only `is` and `type()` can distinguish a wrapper from its original. Patches last until the process
+ends.
 
 `import grid` loads this file, so it must not add any import that a script would notice.
 """
@@ -31,7 +34,9 @@ from types import CodeType, FrameType, FunctionType, MethodType, TracebackType
 from typing import Any, Final, cast
 
 CALL_SITES_MAX: Final = 1024
-"""The number of call sites for which `_forwarder` caches its code. A miss costs a microsecond."""
+"""The number of call sites for which `_forwarder` caches its code. A cache miss costs a
+microsecond.
+"""
 FORWARDER_NAME: Final = "<patched call>"
 """The name of the frame that calls an observed function. Its variables are `function`, `args` and
 `kwargs`.
@@ -147,9 +152,9 @@ class _Patch:
         try:
             call.result = forward(self.target, args, kwargs)
         except Exception as error:
-            # Neither the error nor its traceback may stay in this frame's variables. That cycle
-            # would keep all callers' frames alive, and with them files that should have been
-            # closed.
+            # The error's traceback refers to this frame, so keeping the error or the traceback in a
+            # local variable would create a reference cycle. The cycle would keep all callers'
+            # frames alive, and with them files that should have been closed.
             call.error = error
             try:
                 for hook in after:

@@ -4,9 +4,9 @@ These libraries often pass the same array or model to many calls. In the script,
 stores such a value on the grid with `grid.put` and returns a small placeholder to send instead. In
 the task, `load` turns the placeholder back into the value.
 
-- A script that is restarted after a failure must make the same calls to reuse their results. The
-  decision to store a value therefore depends only on the value, and the stored copy is named by its
-  content.
+- A script that is restarted after a failure can reuse the results of its earlier calls only if it
+  makes exactly the same calls. The decision to store a value therefore depends only on the value,
+  and the stored copy is named by its content.
 - Each task gets its own copy of the value, as it would in a process pool. Arrays are memory-mapped
   copy-on-write.
 """
@@ -34,7 +34,7 @@ A longer one is probably data rather than a group of arguments, so it is treated
 DEPTH_MAX = 3
 """The number of levels of nested lists, tuples and dicts that are searched for large values."""
 KNOWN_BYTES_MAX = 256 << 20
-"""The limit on the total size of the values that `Sharing` remembers, and thereby keeps alive.
+"""The limit on the total size of the values that `Sharing` remembers and so keeps in memory.
 
 `Sharing` remembers both the values that it has stored and those that it found too small to store.
 The limit applies to each of the two groups separately.

@@ -11,11 +11,11 @@ peers that hold a copy. Several peers replicate it with Raft, and each applies t
 
 Merging. When the network splits, each side may continue with its own *history* of the catalogue.
 When the sides meet again, one catalogue is merged into the other. If a file exists on only one
-side, the merge must know whether that side created it or the other side removed it. We solve this
-as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
+side, the merge must know whether that side created the file or the other side removed it. We solve
+this as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
 
-- Each file carries a *dot*, which identifies the log entry that wrote it by history, Raft term and
-  index.
+- Each file carries a *dot*, which identifies the log entry that wrote the file. A dot consists of
+  the entry's history, Raft term and index.
 - Each catalogue has a *clock*, a version vector that summarises all the dots that it has seen.
 
 If the other side lacks a file although its clock covers the file's dot, that side removed the file.
@@ -25,8 +25,8 @@ merged catalogue contains only b.
 
 A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
 incoming file goes to `lost+found`. A peer with only the worker role is less trusted and could
-invent a history. When its catalogue is merged, files that would be removed or replaced are
-therefore moved to `lost+found` too.
+invent a history. When such a peer's catalogue is merged in, files that the merge would remove or
+replace are therefore moved to `lost+found` too.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ HOLDERS_MAX: Final = 8
 """The maximum number of holders (peers with a copy) recorded per blob, reachable or not."""
 OUTCOMES_MAX: Final = 8_192
 """The number of recent events whose outcomes are remembered, so that an event is applied only once
-even if its sender retries. The number exceeds the events that can be committed between the first
-attempt and the retry.
+even if its sender retries. Fewer events than this can be committed between the first attempt and
+the retry.
 """
 HISTORY_BYTES: Final = 10
 """The length of a history's id. The first element of a dot is this id followed by the Raft term in
@@ -332,9 +332,10 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Handle a catalogue with an impossible clock by putting its new files into CONFLICTS.
+        """Put the new files of an implausible catalogue into CONFLICTS instead of merging it.
 
-        No existing file is changed. The outcome's `path` is CONFLICTS.
+        Such a catalogue's clock claims log entries that don't exist yet. No existing file is
+        changed. The outcome's `path` is CONFLICTS.
         """
         new = {
             path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])

@@ -234,7 +234,8 @@ class RangeSet:
     def to_compact(self) -> tuple[int, ...]:
         """Encode the set as (first lo, length, gap, length, ...).
 
-        Differences are smaller than absolute values, so msgpack stores them in fewer bytes.
+        Lengths and gaps are smaller numbers than the ranges' bounds, so msgpack stores them in
+        fewer bytes.
         """
         out: list[int] = []
         end = 0

@@ -1,4 +1,4 @@
-"""Lists the secrets stored on this machine, and the tags that send tasks to the machine.
+"""Lists this machine's secrets, and the tags by which tasks can select this machine.
 
 A secret, such as a database password, is a file in the peer's home. The peer is this machine's
 daemon, and its home is its data folder. The peer never sends a secret's value to other machines.
@@ -19,8 +19,8 @@ from pathlib import Path
 
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
-"""The most secrets on one machine. The limit exists because their names are sent with each of the
-peer's requests for tasks.
+"""The most secrets on one machine. The limit exists because all secrets' names are sent with each
+of the peer's requests for tasks.
 """
 
 

@@ -44,8 +44,8 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
 
     `path` is the process's `sys.path`, and `python` is its minor version. If `alone` is true, the
     grid has no other machine, so no time is spent on resolving packages. The lock file then
-    consists of a `REFUSED` line. No machine can install such a lock file, so machines that join
-    later do not run this process's tasks.
+    consists of one line that starts with `REFUSED`, which marks it as unusable. No machine installs
+    such a lock file, so machines that join later do not run this process's tasks.
     """
     notes: list[str] = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
@@ -67,7 +67,9 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
 def _distributions(
     sites: Sequence[str],
 ) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
-    """Return the distributions installed from an index (by name), and a list of all others."""
+    """Return two groups of distributions: those installed from a package index, keyed by name, and
+    a list of all others.
+    """
     wanted: dict[str, metadata.Distribution] = {}
     own = []
     for distribution in metadata.distributions(path=list(sites)):
@@ -87,10 +89,11 @@ def _lock(
     python: str,
     notes: list[str],
 ) -> str:
-    """Return the lock file. Distributions that no index has are moved from `wanted` to `own`.
+    """Return the lock file.
 
-    If resolving fails for another reason, add a note and return a lock file that no machine
-    accepts.
+    `wanted` holds the distributions to pin, and `own` holds those to send as files. A distribution
+    that no package index offers is moved from `wanted` to `own`. If resolving fails for another
+    reason, add a note and return a lock file that no machine accepts.
     """
     for _ in range(UNKNOWN_MAX):
         requirements = [

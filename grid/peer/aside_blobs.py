@@ -31,7 +31,7 @@ match never hides a real id.
 
 
 class AsideBlobs:
-    """Keeps the store's pins in step with the unreadable data in one home."""
+    """Pins the blobs that the unreadable data in one home refers to."""
 
     def __init__(self, home: Path, store: BlobStore) -> None:
         self._home = home

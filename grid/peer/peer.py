@@ -5,8 +5,8 @@ is the only module that knows all parts of the daemon. It creates them, and pass
 other parts or callbacks that it needs. The start has four phases:
 
 1. Load the machine's membership. If it has none, join a grid or create a new one.
-2. Open the network port. It serves both the *mesh*, which is the set of encrypted connections to
-   other peers, and the DHT, through which peers find each other.
+2. Open the network port. The port serves both the *mesh*, which is the set of encrypted connections
+   to other peers, and the DHT, through which peers find each other.
 3. Build the parts that store files, run tasks, replicate jobs' logs and manage members, and
    register their message handlers (`Peer._start_parts`).
 4. Open the control socket for the user's commands, and report that the peer is ready.
@@ -99,20 +99,20 @@ The blob store holds jobs' code, inputs and results as files that are named by t
 """
 STORE_BYTES_MIN = 1 << 30
 RESTART_S = 120.0
-"""The time that unfinished jobs have after a restart to pin their blobs again, which protects the
-blobs from eviction. Until then, the store keeps all blobs from before the restart.
+"""After a restart, the store keeps all existing blobs for this long. That gives unfinished jobs
+time to pin their blobs again, which protects the blobs from eviction.
 """
 BOOTSTRAP_S = 3.0
 """The time to wait for the first answer from another peer, so that this peer has normally found its
 grid by the time that it reports being ready.
 """
 HAND_OVER_S = 10.0
-"""The time that a leaving peer waits for other peers to take over the jobs that it leads (whose
-scripts it runs). If a job has not been taken over by then, the other peers that store its log elect
-a new leader.
+"""The time that a leaving peer waits for other peers to take over the jobs that it leads. To lead a
+job is to run its script. If a job has not been taken over by then, the other peers that store its
+log elect a new leader.
 """
 LEAVE_S = 5.0
-"""The time that a leaving peer has to return its tasks and results to their jobs' leaders."""
+"""The time limit for a leaving peer to return its tasks and results to the jobs' leaders."""
 
 Report = Callable[[dict[str, Any]], None]
 log = logging.getLogger(__name__)
@@ -333,8 +333,8 @@ class Peer:
     async def _same_port(self, listen: Address) -> Address:
         """Return the address to listen on.
 
-        If the user allows any port, prefer the port from the last run, where other peers look
-        first.
+        If the user allows any port, prefer the port from the last run, because other peers will try
+        that port first.
         """
         host, port = listen
         if port != 0 or self._home.last_port == 0:
@@ -367,8 +367,9 @@ class Peer:
         jobs.load()
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
-        # The store's quota is a share of the free space. The blobs of ended jobs count against the
-        # quota but were not part of the free space, so add the same share of their size.
+        # The store's quota is STORE_SHARE of the disk's free space. The blobs of ended jobs count
+        # against the quota, but their space was not free when it was measured. We therefore add
+        # STORE_SHARE of their size to the quota.
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:
@@ -498,8 +499,8 @@ class Peer:
         # Route connection events and other peers' messages to the parts.
         def up(peer: PeerId, hello: Hello) -> None:
             access.up(peer, hello)
-            # The handshake includes this peer's trust policy. The policy may have changed since
-            # then, so send it again.
+            # The connection's handshake included this peer's trust policy. The policy may have
+            # changed since the handshake was prepared, so send the current policy.
             if trust.was_changed:
                 outgoing.post(peer, messages.PolicyChanged(trust.policy))
             members.up(peer, hello)
@@ -610,7 +611,9 @@ class Peer:
     # ---- while it runs ----
 
     async def _report_ready(self, node: Node, membership: Membership) -> None:
-        """Report that the peer is ready, with an invite for another machine if it may make one."""
+        """Report that the peer is ready. Include an invite if the peer may invite other
+        machines.
+        """
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         await self.members.knock()

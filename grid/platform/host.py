@@ -1,6 +1,4 @@
-"""Identifies this machine, and selects a clock that keeps running while the machine is
-suspended.
-"""
+"""Identifies this machine, and selects a clock that keeps running during suspend."""
 
 from __future__ import annotations
 
@@ -23,8 +21,8 @@ def machine_id() -> str:
     """Return 32 characters that identify this machine and stay the same after a reboot.
 
     The grid's default data folder is named after this id, so the id must never change. This
-    function therefore ignores `GRID_FORCE_FALLBACKS`, the variable that otherwise turns off
-    Linux-only features.
+    function therefore ignores `GRID_FORCE_FALLBACKS`, the variable that turns off Linux-only
+    features elsewhere in the grid.
     """
     for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
         with contextlib.suppress(OSError, UnicodeError), FileIO(name) as file:

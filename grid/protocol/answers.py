@@ -25,14 +25,14 @@ Hex = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{2})*\Z", max_length=128)]
 Hash = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Leadership = Annotated[str, msgspec.Meta(pattern=r"^(([0-9a-f]{2})+:[0-9]+)?\Z", max_length=128)]
 NAME_CHARS_MAX: Final = 255
-"""The longest name of a job or its owner, which is the usual limit for a file name. A limit is
-needed because a printed table is as wide as its longest name.
+"""The maximum length of the name of a job or its owner. It equals the usual limit for a file name.
+A limit is needed because one long name would widen a whole printed table.
 """
 Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 VALUES_MAX: Final = 1_000_000
 """The most JSON values in one answer, which is enough for a job with 100,000 stages. A limit is
-needed because three bytes of JSON may take eighty bytes of memory.
+needed because three bytes of JSON may take eighty bytes of memory once they are parsed.
 """
 DEPTH_MAX: Final = 8
 """The deepest nesting of lists and objects in an answer."""

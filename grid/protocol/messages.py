@@ -18,8 +18,8 @@ job's id.
 Messages are encoded as msgpack arrays with a numeric tag. Peers of different releases must
 understand each other, so fields may only be added at the end, with a default. Decoding checks the
 types and the declared lengths, and the transport limits the size of a whole message. To decide what
-a sender may do, a handler must use the peer id that the connection has authenticated, never a
-field.
+a sender may do, a handler must use the peer id that the connection has authenticated. It must never
+trust an id in one of the message's fields.
 """
 
 from __future__ import annotations
@@ -84,11 +84,13 @@ class Announcement(Message, tag=1, frozen=True):
     key: bytes = b""
     """The leader's public key. It is empty in the first epoch, because `spec` has that key."""
     lineage: Lineage = ()
-    """The proof that the leader is a replica, for receivers that know none of the signers in
-    `proof`.
+    """The signatures which prove that the leader was chosen to store a replica. A receiver needs
+    them if it knows none of the signers in `proof`.
     """
     leaders: Annotated[tuple[Leadership, ...], msgspec.Meta(max_length=LEADERS_MAX)] = ()
-    """The leaders that the job's log has recorded. Grants that they signed are still valid."""
+    """The leaders that the job's log has recorded. Grants that earlier leaders signed stay
+    valid.
+    """
 
 
 class JobsWanted(Message, tag=2, frozen=True):
@@ -178,11 +180,10 @@ class Needs(Message, tag=64, frozen=True):
 
 
 class GrantChain(Message, tag=90, frozen=True):
-    """Proves to the leader that the sending helper rightly holds tasks that it got from another
-    peer.
+    """Proves to the leader that the sender is entitled to tasks that it got from another peer.
 
-    `chain` holds the grants that lead from a leader to the helper. The helper sends this message
-    before any other message about those tasks.
+    `chain` holds the grants by which the tasks were passed from a leader to the sending helper. The
+    helper sends this message before any other message about those tasks.
     """
 
     job: bytes
@@ -232,10 +233,9 @@ class Poke(Message, tag=14, frozen=True):
 
 
 class Claims(Message, tag=15, frozen=True):
-    """The heartbeat in which a helper lists the tasks that it holds, and which it sends to the
-    leader.
+    """A helper's heartbeat to the leader, which lists the tasks that the helper holds.
 
-    The leader queues a task again if no helper lists it.
+    If no helper lists a granted task, the leader queues that task again.
     """
 
     job: bytes
@@ -280,9 +280,9 @@ class Completed(Message, tag=20, frozen=True):
 class Accepted(Message, tag=21, frozen=True):
     """The leader's acknowledgement of a helper's `Completed` messages.
 
-    It covers all batches up to and including `number`, and the helper may then discard them.
-    `session` is copied from those batches, and identifies the sequence in which the helper numbered
-    them.
+    It covers all batches up to and including `number`, and the helper may then discard them. A
+    helper numbers its batches separately in each of its sessions. `session` is copied from the
+    batches, and says which session `number` refers to.
     """
 
     job: bytes
@@ -368,9 +368,9 @@ class RelayClosed(Message, tag=31, frozen=True):
     """Ends the forwarding (see `Relay`) for the worker process that `token` identifies.
 
     If a helper sends this, the worker has exited, so the leader cancels the worker's unfinished
-    calls. If the leader sends this, it has dropped those calls, so the helper must end the worker.
-    The leader drops calls after a lost connection, or when the worker broke the protocol. `why`
-    gives the reason.
+    calls. If the leader sends this, the leader has dropped the worker's calls, so the helper must
+    end the worker. The leader drops calls after a lost connection, or when the worker broke the
+    protocol. `why` gives the reason.
     """
 
     job: bytes
@@ -413,8 +413,8 @@ class Question(msgspec.Struct, frozen=True):
     replica: bool = False
     """True if a replica may answer although it is not the leader."""
     held: bool = False
-    """True to include output that is still withheld from users. A replica sets this to fill gaps in
-    its own copy.
+    """True to include output that users may not see yet. A replica sets this to fill gaps in its
+    own copy of the output.
     """
     force: bool = False
     """True if an admin asks to cancel another user's job (`grid cancel --force`)."""
@@ -434,7 +434,7 @@ class Answer(Message, tag=41, frozen=True):
 
 
 class FindBlob(Message, tag=46, frozen=True):
-    """A request from a helper to the leader for the peers that store a blob. The reply is
+    """A helper's request that the leader name the peers that store a blob. The reply is
     `Holders`.
     """
 
@@ -456,8 +456,9 @@ class Holders(Message, tag=47, frozen=True):
 
 
 class Renew(Message, tag=44, frozen=True):
-    """A member's request for a shorter certificate chain. It is sent to a peer whose own chain is
-    short.
+    """A member's request for a new certificate, which shortens its chain of certificates.
+
+    The new chain extends the receiver's chain, so the request goes to a peer whose chain is short.
 
     `chain` is the sender's current chain, and `claim` is the sender's signed application for a
     certificate. The reply is `Renewed`.
@@ -512,8 +513,8 @@ class Enlist(Message, tag=50, frozen=True):
     spec: SignedSpec
     branch: Branch
     blobs: tuple[tuple[bytes, int], ...] = ()
-    """The hash and size of each blob that a leader of the job needs. The receiver downloads them in
-    the background, so that it can become the leader if necessary.
+    """The hash and size of each blob that a peer needs in order to lead the job. The receiver
+    downloads these blobs in the background, so that it can take over if necessary.
     """
     key: bytes = b""
     """The key that decrypts the job's environment variables. See `sealing.py`."""
@@ -556,8 +557,8 @@ class Dismissed(Message, tag=53, frozen=True):
 class Survey(Message, tag=54, frozen=True):
     """A request for the state of the receiver's replica of a branch. The reply is `Surveyed`.
 
-    A replica sends this when it has heard no leader for a while. Any peer may also send it to check
-    another peer's claim to lead the job.
+    A replica sends this when it has not heard from a leader for a while. Any peer may also send it
+    to check another peer's claim to lead the job.
     """
 
     job: bytes
@@ -575,8 +576,8 @@ class Surveyed(Message, tag=55, frozen=True):
 
     incarnation: int
     """The incarnation from the request if it is correct, 1 if it is wrong, and 0 if the sender has
-    no usable replica. The true value is never revealed, because any peer that knows it can write to
-    the replica.
+    no usable replica. The reply never reveals an incarnation that the requester didn't know,
+    because any peer that knows a replica's incarnation can write to that replica.
     """
     term: int = 0
     """The replica's current Raft term."""
@@ -603,9 +604,10 @@ class Surveyed(Message, tag=55, frozen=True):
 
 
 class Endorse(Message, tag=56, frozen=True):
-    """A new leader's request that a replica sign a confirmation that the sender leads `epoch`.
+    """Asks a replica to confirm with its signature that the sender is the leader of `epoch`.
 
-    The leader puts the signatures into its announcements. The reply is `Endorsed`.
+    A new leader sends this, and puts the signatures into its announcements. The reply is
+    `Endorsed`.
     """
 
     job: bytes
@@ -641,7 +643,7 @@ class Prepared(Message, tag=63, frozen=True):
 
 
 class Fetching(Message, tag=60, frozen=True):
-    """A request from a peer that is downloading a blob, to find more sources. The reply is
+    """A request by which a peer that is downloading a blob looks for more sources. The reply is
     `Chunks`.
 
     Peers that download the same blob exchange its chunks among themselves, as in BitTorrent.

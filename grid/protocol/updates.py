@@ -1,4 +1,4 @@
-"""Decides which machines of a grid should be updated, and explains why to the user.
+"""Decides which machines of a grid should be updated, and gives the user the reason.
 
 A machine should be updated in three cases: it lacks a feature that another machine has, another
 machine runs a newer version, or its protocol is too old to talk to another machine at all. Machines

@@ -1,8 +1,9 @@
 """Packs the events that a leader proposes into log entries, and tracks them until they commit.
 
-Each entry of a replicated log costs every member a message and an fsync, so several events share
-one entry. The leader adds events to a `Batch`, and `raft_loop.py` takes them out as entries when
-they are due. Events keep their order. This module does no I/O.
+A job's log is replicated with Raft on several peers, called members. Each entry of the log costs
+every member a message and an fsync, so several events share one entry. The leader adds events to a
+`Batch`, and `raft_loop.py` takes them out as entries when they are due. Events keep their order.
+This module does no I/O.
 
 - An ordinary event is due at once if no earlier entry is waiting to be committed. Otherwise it is
   due after BATCH_DELAY_S.
@@ -26,15 +27,15 @@ from grid.protocol import codec
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 
 BATCH_DELAY_S: Final = 0.02
-"""The time that events are collected while an earlier entry is uncommitted. It is about as long as
-an fsync plus a network round trip.
+"""The time for which new events are held back while an earlier entry is uncommitted. It is about as
+long as an fsync plus a network round trip.
 """
 PATIENCE_S: Final = 0.1
 """The maximum delay of a patient event, such as a task's result.
 
-If the leader dies, the results that its own workers produced during this time are lost. In return
-there are fewer entries, so the other members spend less time on messages and fsyncs and more on
-their tasks.
+If the leader dies, the results that its own workers produced during this time are lost. The benefit
+of the delay is that there are fewer entries, so the other members spend less time on messages and
+fsyncs and more on their tasks.
 """
 BATCH_BYTES: Final = 256 << 10
 """The maximum size of the events in one entry. A larger event gets an entry of its own."""

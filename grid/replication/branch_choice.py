@@ -11,21 +11,23 @@ The approach: each leader regularly sends announcements to the whole grid, and
 peer. `ReplicaManager` consults this module before it stops or replaces a replica (this peer's copy
 of one history). The module adds these safeguards to the ranking:
 
-- A replica that still hears from its leader refuses to join another branch. It also does not yield
-  (stop and make way) to a branch of its own history, because its group evidently has a majority.
-- A replica does not yield to a branch of its own history if the branch lacks entries that the
-  replica has committed, because a user may already have seen the output in those entries.
-- An announcement can outlive its sender. Before a replica yields, it therefore asks the winner's
-  leader whether the winner still exists.
+- If a replica still hears from its leader, its group evidently has a majority. Such a replica
+  refuses to join another branch. It also does not yield (stop and make way) to a branch that was
+  forked from its history.
+- A replica does not yield to a branch that was forked from its history if the branch lacks entries
+  that the replica has committed, because a user may already have seen the output in those entries.
+- An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
+  the winning history whether that history still exists.
 
 The first two safeguards do not apply if an announcement says that the job has ended in the branch.
 The ranking alone then decides whether the replica yields.
 
-The invariant: once two replicas of one job on this peer both have data, one of them is stopped.
+The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
+data.
 
-For example, C is cut off from A and B, and opens a branch. A and B still have a majority, and
-continue. When the network heals, C receives an announcement from A that is newer than the point at
-which it branched. C asks A whether it still leads, and then deletes its branch.
+For example, peer C is cut off from peers A and B, and opens a branch. A and B still have a
+majority, and continue. When the network heals, C receives an announcement from A that is newer than
+the point at which it branched. C checks that A still leads, and then deletes its own branch.
 """
 
 from __future__ import annotations
@@ -47,9 +49,9 @@ from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
-"""The time without a leader after which a replica accepts that another member opens a branch. It is
-a little shorter than the opener's own wait, because the opener may have missed the leader's last
-heartbeats.
+"""The time for which a replica must have been without a leader before it lets another member open a
+branch. The member that opens the branch waits slightly longer (RECOVERY_S). The margin is needed
+because that member may have missed the leader's last heartbeats, and so started its wait earlier.
 """
 
 
@@ -121,7 +123,7 @@ class BranchChoice:
                     "this peer already has a replica, and only its leader may replace it"
                 )
         elif replica.loop.hears_leader():
-            raise RefusedError("this peer hears the leader of another branch of the job")
+            raise RefusedError("this peer is following the leader of another branch of the job")
         elif not (
             self._is_announced(peer, replica.job, branch)
             or (replica.knows(peer) and self._is_orphaned(replica))
@@ -259,7 +261,7 @@ def _is_preferred(one: Replica, other: Replica) -> bool:
     1. If only one of them hears from a leader, that replica is kept.
     2. Otherwise, suppose that one is a branch of the other. If both hear from a leader, the
        original history is kept. If neither does, the branch is kept.
-    3. Otherwise `precedes` decides.
+    3. Otherwise the ranking in `grid.protocol.branches.precedes` decides.
     """
     led = one.loop.hears_leader()
     if led != other.loop.hears_leader():

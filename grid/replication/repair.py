@@ -10,11 +10,12 @@ Replacing lost members:
 - A member is lost when it has been silent for SILENT_S, or for LOST_S if it is also disconnected.
   The eligible peer with the longest uptime replaces it. A peer that is still running but has lost
   its replica may rejoin the group.
-- A lost voter may come back with its log intact. If no peer can replace that voter, it is therefore
-  removed only when the removal lowers the number of votes in a majority. For example, four voters
-  need three votes, but three need only two.
-- A member whose peer has announced that it is leaving is removed at once. That peer is known not to
-  be running the job elsewhere, so the remaining members can safely form the whole group.
+- A lost voter may come back with its log intact. If no peer can replace that voter, the voter is
+  therefore kept, unless removing it lowers the number of votes needed for a majority. For example,
+  a group of four voters needs three votes, but a group of three needs only two.
+- A member whose peer has announced that it is leaving is removed at once. Unlike a silent peer, it
+  can't be continuing the job on the other side of a network partition, so the group can safely
+  shrink.
 
 Meeting the job's requirements:
 
@@ -22,7 +23,7 @@ Meeting the job's requirements:
   group is full. No voter is removed in exchange, because any of them may hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
-- A running job can come to need a feature that older releases lack. Such a requirement is called a
+- A running job may start to use a feature that older releases lack. Such a requirement is called a
   need. Each member without the feature is then replaced, or is removed if no replacement is found
   within REPLACE_S. Lost members are removed too, because their features are unknown. Only then is
   the need written to the log.
@@ -33,7 +34,7 @@ Confirming and ending:
   back the job's output at first. The leader confirms the branch, which releases the output, when
   most of the old voters have joined or when the job's `alone_after_s` has passed.
 - When the job's outcome is in the log, the leader waits up to FAREWELL_S for all members to store
-  the outcome, and then dismisses them, which tells them to delete their replicas.
+  the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
 
 from __future__ import annotations
@@ -80,12 +81,15 @@ replacements. The job's script waits meanwhile. The time is enough to try three 
 answer.
 """
 RETRY_S: Final = RECOVERY_S + 2.0
-"""During the first RETRY_S seconds of a replacement, the leader asks peers again even if they have
-just refused. Such a refusal is often temporary: a peer refuses a new leader until it has verified
-that leader's announcement, or has heard nothing from the previous leader for RECOVERY_S."""
+"""During the first RETRY_S seconds of a search for a replacement, the leader asks peers again even
+if they have just refused. Such a refusal is often temporary. A peer accepts a new leader only after
+it has verified that leader's announcement, or after the previous leader has been silent for
+RECOVERY_S.
+"""
 FAREWELL_S: Final = 10.0
-"""The time that members have to store the job's outcome before the group is dissolved. A member
-that is unreachable for longer learns the outcome from the leader's announcements, or by asking.
+"""The longest time that the leader waits for members to store the job's outcome before it dissolves
+the group. A member that is unreachable for longer learns the outcome from the leader's
+announcements, or by asking other peers.
 """
 COMMIT_SPREAD_S: Final = 0.5
 """The time that all members need to learn that the last entry is committed. It equals two heartbeat
@@ -128,8 +132,8 @@ class GroupRepair:
         while True:
             with trio.move_on_after(UPKEEP_S):
                 await self._replica.upkeep.park()
-            # The table of needs has a limited size. Looking the job up in every round also keeps
-            # the job's entry from being evicted.
+            # The table of jobs' needs has a limited size. We look the job up in every round, which
+            # also keeps the job's entry from being evicted.
             needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
@@ -172,8 +176,8 @@ class GroupRepair:
             self._client.dismiss(replica.job, replica.branch.name, self._dropped)
         self._dropped = None
         if replica.needs.missing(replica.spec, replica.needs.own):
-            # This leader lacks a needed feature itself. It only holds the log until it finds a
-            # successor, so it leaves the replacements to that successor.
+            # This leader lacks a needed feature itself. It leads only until it finds a successor,
+            # so it leaves the replacement of other members to that successor.
             return False
         if unfit := [
             node for node in config.members if node != replica.node and self._may_lack(node, needs)
@@ -190,8 +194,8 @@ class GroupRepair:
     def _may_lack(self, node: NodeId, needs: tuple[str, ...]) -> bool:
         """Return True unless a member is known to have these features."""
         offered = self._client.features_of(PeerId(node.peer))
-        # The member is disconnected. It is known to have the features that were checked when it
-        # joined, and those that are in the log.
+        # The member is disconnected, so its features can't be checked. It is known to have only the
+        # features that were checked when it joined, and the needs that the log records.
         if offered is None:
             offered = (*self._replica.spec.needs, *self._replica.job_state.needs)
         return any(name not in offered for name in needs)
@@ -259,7 +263,8 @@ class GroupRepair:
 
         A learner is always removed. So is a voter whose peer has left the grid, or whose peer is
         connected although its replica is silent. Any other voter is removed only if a peer can
-        replace it, or if removing the silent members would lower the majority.
+        replace it, or if removing the silent members would lower the number of votes needed for a
+        majority.
         """
         connected = self._client.ages()
         for node in silent:
@@ -294,9 +299,9 @@ class GroupRepair:
         enlist = Enlist(info.signed, info.branch, info.blobs, replica.key, info.lineage)
         incarnation = await self._client.enlist(peer, enlist)
         if replica.needs.missing(replica.spec, self._client.features_of(peer) or ()):
-            # While the request was under way, the job came to need a feature that the peer lacks,
-            # so the peer is not added. Its replica is still empty, and will therefore stop by
-            # itself.
+            # While the request was under way, the job started to need a feature that the peer
+            # lacks, so the peer is not added. The peer's new replica stays empty, and an empty
+            # replica stops by itself.
             return
         may_change = replica.leads() and membership.is_settled(replica.raft)
         if incarnation is not None and may_change and peer not in replica.members:

@@ -9,11 +9,12 @@ deterministic.
 There are two kinds of blob. A *vital* blob, such as the job's code, inputs or output files, cannot
 be computed again. Every other blob is a *result*. Vital blobs are copied first.
 
-- A copy counts only if the peer was asked to keep the blob, has confirmed that it is on its disk,
-  and is still connected.
+- A copy counts only if the peer was asked to keep the blob, has confirmed that the blob is on its
+  disk, and is still connected.
 - A missing copy is requested at once. Peers that already have the bytes are asked first, because
   they need no transfer. Next come the job's replicas, which are the peers that store its event log,
-  because a later leader looks for blobs there. Other connected peers come last.
+  because a peer that takes the job over looks for blobs on the replicas. Other connected peers come
+  last.
 - If no connected peer is known to have a blob, all replicas are asked to keep it. A replica that
   still has the blob then confirms it.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
@@ -43,20 +44,20 @@ MEASURED_BYTES_MIN: Final = 64 << 10
 mostly reflects latency.
 """
 ASKED_S: Final = 2.0
-"""The limit on the data in a peer's unanswered requests, expressed as the time needed to copy that
-data. A download that a task needs is then delayed by copying for at most this long.
+"""A peer is asked for at most as much data at once as can be copied in this time. Copying therefore
+delays a task's own downloads by at most this long.
 """
 RESULT_COPIES: Final = 2
-"""The number of copies of a result that took longer to compute than to copy. With two, any one
-machine may be lost.
+"""The number of copies of a result that took longer to compute than to copy. With two copies, the
+result survives the loss of any one machine.
 """
 BLOBS_MAX: Final = 1 << 16
 """The number of result blobs that are tracked per job, which takes about 40 MB. Further results get
 no second copy.
 """
 HOLDERS_MAX: Final = 32
-"""The number of unconfirmed holders that are remembered for a blob. It also limits how many peers,
-besides the replicas, are considered for a new copy.
+"""The number of peers that are remembered as possibly having a blob, without a confirmed copy. This
+number also limits how many peers, besides the replicas, are considered for a new copy.
 """
 SOURCES_MAX: Final = 8
 """The number of peers that one request names as sources to download from."""
@@ -340,8 +341,9 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        # The peer is not paused if the blob had no source at the time of the request but has one
-        # now, because a new request may succeed.
+        # A peer that refuses is normally not asked again for a while. The exception is a blob that
+        # had no source at the time of the request but has one now, because a new request may then
+        # succeed.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
         self._requeue(name)
@@ -370,8 +372,9 @@ class CopyPlan:
                 if len(self._asked) >= ASKS_MAX:
                     break
                 self._request_copies(name, asks, now_s)
-        # Blobs that turned out to be blocked have used up part of this scan. If others are still
-        # queued, the caller should plan again at once.
+        # The scan examines only SCAN_MAX blobs of each kind, and some may have turned out to be
+        # blocked (no peer can be asked for them). If other blobs are still queued behind those, the
+        # caller should plan again at once.
         self._scan_incomplete = len(self._blocked) > blocked and any(self._queues)
         return [self._order(peer, names) for peer, names in asks.items()]
 

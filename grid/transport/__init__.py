@@ -9,7 +9,8 @@ Start with `mesh.py`, through which the daemon sends messages and requests to ot
 - `remote.py` holds the state for each other peer, and `twins.py` detects cloned machines.
 - `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.
-- `meter.py` measures the speed of file transfers, and `compression.py` compresses slow ones.
+- `meter.py` measures the speed of file transfers, and `compression.py` compresses the data if the
+  link is slow.
 - `join.py` gets a certificate for a new machine that has an invite.
 - `errors.py` and `limits.py` define the exceptions and the limits.
 """

@@ -66,7 +66,9 @@ class Slots:
         self.pool = pool
         self.total = total
         self.threads = max(1, capacity.cpus() // max(1, total))
-        """The number of cores per slot. It limits the thread pools of numerical libraries."""
+        """The number of cores per slot. Numerical libraries may start this many threads per
+        slot.
+        """
         self.memory_bytes = memory_bytes
         self.runners: list[Runner] = []
         """The runners of all jobs, with the most recently served runner last."""
@@ -154,8 +156,8 @@ class Slots:
                 self._end_idle_workers(now_s)
 
     def _end_idle_workers(self, now_s: float) -> None:
-        # This loop has its own method because `watch` never returns. There, the loop variable would
-        # keep the last runner, and with it an ended job's data, in memory.
+        # This loop is kept out of `watch`, which never returns. In `watch`, the loop variable would
+        # keep the last runner in memory, and with it the data of a job that may have ended.
         for runner in self.runners:
             _guarded(runner, runner.end_idle_workers, now_s)
 

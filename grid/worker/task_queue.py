@@ -8,9 +8,9 @@ calls of one function.
 - A stage that receives more tasks moves to the tail, so that an endless stage can't starve the
   others.
 - A stage that was created by a running task starts at the head, because that task is waiting for
-  its results.
-- A task is queued at most once. The queue has no size limit of its own, because the number of tasks
-  is limited where the script declares them.
+  the stage's results.
+- A task is queued at most once. The queue has no size limit of its own, because other code limits
+  how many tasks the script may have outstanding.
 
 The queue does no I/O. Callers supply task durations and split points as functions.
 """
@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable
 from grid.ipc.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
-"""The most ranges that one steal takes. The stolen ranges are sent as a signed list, which this
-limit keeps to about a kilobyte.
+"""The most ranges that one steal takes. The stolen ranges are sent as a signed list, and this limit
+keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
 """The least duration assumed for a task. If no stage has an estimate, all tasks get this duration,

@@ -1,12 +1,12 @@
-"""The daemon's record of one worker process: its state and the tasks that it has not reported.
+"""The daemon's record of one worker process: its state and its unfinished tasks.
 
 `TaskRunner` sends tasks to a worker through a `WorkerHandle`, in batches called bundles.
 `WorkerSupervisor` updates the handle as the worker's messages arrive.
 
 - A worker runs and reports its bundles in the order in which it received them.
 - A worker is blocked while its task waits for calls that the task has made itself. A blocked worker
-  uses no slot (a unit of the machine's capacity), so that those calls can run. It is also asked to
-  return any bundle that it has not started.
+  uses no slot (a unit of the machine's capacity), so that those calls can run. The worker is also
+  asked to give back any bundle that it has not started.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Bundle(msgspec.Struct):
-    """The tasks [lo, hi) that a worker has received. The tasks [lo, at) are already reported.
+    """The tasks [lo, hi) that a worker has received. It has reported the results of [lo, at).
 
     All tasks belong to one stage, which is one `map` call or the submitted calls of one function.
     """
@@ -89,8 +89,8 @@ class WorkerHandle:
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send a message to the worker without waiting.
 
-        The send buffer stays small, because a worker has only a few bundles, and flow control
-        limits the results that it is sent for its own calls.
+        The send buffer stays small, because a worker has only a few bundles, and because flow
+        control limits how many results of its own grid calls are sent to it at once.
         """
         try:
             self.child.post(message, body)
@@ -240,9 +240,9 @@ class WorkerHandle:
         """
         if (bundle.number, index) == self._first_task:
             return False
-        # An allocation can be refused only if the task declares a memory limit. Python code then
-        # raises an error, but C code often crashes. Any crash of a task with a limit may therefore
-        # be due to a leak.
+        # The kernel refuses an allocation only if the task declares a memory limit. Python code
+        # then raises an error, but C code often crashes. If a task with a limit crashes, the cause
+        # may therefore be leaked memory.
         if failure is not None:
             is_refusal = (
                 failure.type_name.endswith("MemoryError")

@@ -1,4 +1,7 @@
-"""Simulated children: workers that take virtual time, drivers that run a program."""
+"""Simulates the child processes of a peer (the grid's daemon), in virtual time.
+
+A worker runs tasks, and a driver runs a test program in place of a user's script.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,18 @@ from simulations.programs import (
 )
 
 FLUSH_S = 0.01
-"""A worker reports results once they are this old, as the real one does."""
+"""Like a real worker, a simulated worker reports its results once they are this old."""
 GIVE_BACK_S = 0.25
-"""Then it gives back what it has not begun of a Run, as the real one does."""
+"""Like a real worker, a simulated worker gives back the unstarted tasks of a batch (`wire.Run`)
+after it has worked on the batch for this long.
+"""
 SEGMENT_ITEMS = 8
-"""Items of a map in one segment: small, so that small jobs have many."""
+"""The number of a map's items in one segment (a block of pickled arguments). It is small, so that
+even small jobs have many segments.
+"""
 PAGE_SEGMENTS = 4
 BURST_MAX = 5
-"""Submitted calls in one page at most."""
+"""The most submitted calls in one page, the message in which a driver sends calls to the peer."""
 
 
 # ---- workers ----
@@ -57,7 +64,7 @@ class _Worker:
         self.news = trio.Event()
 
     def take(self, message: Any, body: bytes) -> None:
-        """A frame of the peer."""
+        """Handle one message from the peer."""
         match message:
             case wire.Function(fn):
                 self.functions[fn] = Function.load(body)
@@ -88,7 +95,7 @@ class _Worker:
         data = _read(run.path) if run.path else body
         loaded = serialize.load_segment(data)
         items = loaded.items[run.lo - run.first : run.hi - run.first]
-        assert len(items) == run.hi - run.lo, "a bundle with another's arguments"
+        assert len(items) == run.hi - run.lo, "the batch has the wrong number of arguments"
         function = self.functions[run.fn]
         done: list[Any] = []
         lo, since_s, spent_s = run.lo, trio.current_time(), 0.0
@@ -201,7 +208,7 @@ async def worker(
 
 
 class _Driver:
-    """A `Script` on the grid."""
+    """Implements the `Script` interface by sending the program's calls to the peer."""
 
     def __init__(
         self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float
@@ -226,7 +233,7 @@ class _Driver:
     def _checked(
         self, stage: SimStage, index: int, function: Function, argument: int, value: Any
     ) -> int | None:
-        """A result as the script gets it: it must be the task's."""
+        """Check that a result which the script receives is the right one for its task."""
         found = None if isinstance(value, TaskFailedError) else value
         wanted = value_of(function, argument)
         if self.got is not None:
@@ -314,9 +321,10 @@ class _Driver:
 async def driver(
     child: SimChild, setup: wire.Setup, got: Callable[[bool], None] | None = None
 ) -> int:
-    """The driver process: the "script" names a program and its size.
+    """Run a driver process. Its script file holds the name and the size of a test program.
 
-    got: told whether each result is right. Without it, a wrong one is a violation.
+    `got` is called for each result, with True if the result is right. If `got` is None, a wrong
+    result fails the simulation.
     """
     program, tasks, mean_s = json.loads(_read(setup.script))
     async with trio.open_nursery() as nursery:

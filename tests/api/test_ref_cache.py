@@ -1,4 +1,7 @@
-"""When a worker compares a reused object, and which time counts as overhead, on a fake clock."""
+"""Tests when a worker checks a reused object for changes, and which time counts as overhead.
+
+The tests use a fake clock.
+"""
 
 from types import SimpleNamespace
 

@@ -1,7 +1,7 @@
-"""CPython's own tests of executors, from the installed standard library, run against
-`grid.Executor` on an embedded grid.
+"""Runs CPython's own executor tests against `grid.Executor`, on a local, embedded grid.
 
-`EXPECTED` lists each that fails, and why; one that passes unexpectedly is a failure, too.
+The tests come from the installed standard library. `EXPECTED` lists the tests that are known to
+fail, with the reasons. If one of those passes unexpectedly, that counts as a failure too.
 """
 
 from __future__ import annotations
@@ -32,15 +32,18 @@ EXPECTED = {
     "test_submit_after_interpreter_shutdown": "the grid still takes calls of exit handlers",
 }
 SPEED_DEPENDENT = "test_cancel_futures"
-"""It needs 50 calls to be submitted before 30 of them have slept for 0.1 s, which a busy machine
-doesn't manage. `test_calls.py` checks the same rule with tasks that wait for the test.
+"""This test must submit 50 calls before 30 of them have slept for 0.1 s, and a busy machine is too
+slow for that. `test_calls.py` checks the same rule with tasks that wait for the test.
 """
 
 
 def _modules() -> list[types.ModuleType]:
-    """Where CPython keeps these tests: one module up to 3.11.4, a package after it."""
+    """Return CPython's executor tests, which are one module up to 3.11.4 and a package after
+    that.
+    """
     found = util.find_spec(NAME)
-    # pyenv's 3.11.7 was installed without them: take those of another Python beside it
+    # Some Pythons, such as pyenv's 3.11.7, are installed without their tests. In that case, use the
+    # tests of another Python that is installed next to this one.
     if found is None:
         for path in sorted(
             Path(sys.base_prefix).parent.glob("3.*/lib/python3.10/test/test_concurrent_futures.py")
@@ -74,9 +77,7 @@ for module in MODULES:
         def ok(
             *words: str, run: Any = run, folder: str = os.path.dirname(module.__file__ or "")
         ) -> Any:
-            """Run a script that imports the executor by its name, and these tests from where they
-            are.
-            """
+            """Run a script in which the executor and CPython's tests can both be imported."""
             text = words[-1].replace("from concurrent.futures", "from grid")
             if (
                 util.find_spec("test").submodule_search_locations[0] != folder
@@ -93,7 +94,7 @@ for module in MODULES:
 
 @pytest.fixture(scope="module", autouse=True)
 def embedded() -> Iterator[None]:
-    """One embedded grid for all."""
+    """Start one embedded grid that all tests share."""
     for module in MODULES:
         cloudpickle.register_pickle_by_value(module)
     with pytest.MonkeyPatch.context() as patch:
@@ -106,7 +107,7 @@ def embedded() -> Iterator[None]:
 
 
 class OnTheGrid(_named("ExecutorMixin")):  # type: ignore[misc]
-    """What the tests need to know of an executor."""
+    """Configures CPython's tests to use `grid.Executor`."""
 
     executor_type = grid.Executor
 

@@ -1,4 +1,4 @@
-"""What type checkers see of the API."""
+"""Tests the types that a type checker infers for the public API."""
 
 from __future__ import annotations
 

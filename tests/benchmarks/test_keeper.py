@@ -1,5 +1,6 @@
-"""What an engine leaves behind is ended: daemons too, and also when the runner is gone without a
-word.
+"""Tests the keeper, the process that ends everything that a benchmarked engine leaves running.
+
+The keeper must also end daemons, and must act even if the benchmark runner dies without warning.
 """
 
 from __future__ import annotations
@@ -35,8 +36,9 @@ sys.exit(7)
 
 
 def kept(stay_s: float) -> tuple[subprocess.Popen[str], int, int]:
-    """A command with a daemon, under a keeper: (the keeper, the lifeline's other end, the daemon's
-    pid).
+    """Start a command that spawns a daemon, under a keeper.
+
+    Return the keeper, our end of the pipe whose closing alerts the keeper, and the daemon's pid.
     """
     theirs, ours = os.pipe()
     command = [
@@ -56,7 +58,7 @@ def kept(stay_s: float) -> tuple[subprocess.Popen[str], int, int]:
 
 
 def gone(pid: int) -> bool:
-    """Ended, and reaped by its keeper."""
+    """Return whether the process has ended and has been reaped by its keeper."""
     deadline = time.monotonic() + PATIENCE_S
     while Path(f"/proc/{pid}").exists():
         if time.monotonic() > deadline:

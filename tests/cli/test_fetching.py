@@ -1,4 +1,4 @@
-"""Fetching a job's files: long lists of them, and the modes that they get."""
+"""Tests the download of a job's output files, including long file lists and file permissions."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ PAGE = b"l" * 32
 
 
 def peer_with(page: bytes) -> tuple[Any, str, list[dict[str, Any]]]:
-    """Return the first arguments of `fetch` for a job with one page. Its files are cut from ten
-    digits.
+    """Return the first arguments of `fetch`, for a job whose file list is stored in `page`.
+
+    The contents of the listed files are slices of b"0123456789".
     """
     blobs = {PACK.id.hex(): b"0123456789", PAGE.hex(): page}
     client = SimpleNamespace(

@@ -1,5 +1,7 @@
-"""Dask and joblib on the grid: known by name, right on several peers, and no finished call is made
-again after a death.
+"""Tests Dask and joblib on the grid.
+
+Both libraries must find the grid by name, and give correct results on several peers. After a peer
+dies, finished calls must not run again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Windows don't depend on how a stream is cut, and each line of a source is read once."""
+"""Tests that windows don't depend on how a stream is batched, and that each line is read once."""
 
 from __future__ import annotations
 
@@ -105,7 +105,8 @@ def test_rotation_neither_loses_nor_repeats_a_line(tmp_path: Path, whole_folder:
     tail = Tail(tmp_path if whole_folder else log)
     append(log, "a\n")
     assert tail() == ["a"]
-    for line, name in (("b\n", "log.2"), ("c\n", "log.1")):  # twice between two looks
+    # The log is rotated twice between two reads.
+    for line, name in (("b\n", "log.2"), ("c\n", "log.1")):
         append(log, line)
         log.rename(tmp_path / name)
     assert sorted(tail()) == ["b", "c"]
@@ -173,8 +174,8 @@ def test_kafka_offset_that_the_broker_lacks_is_an_error() -> None:
 
 
 def kafka_topic() -> tuple[Any, str]:
-    """A producer and a new topic: at the broker $KAFKA_BROKER, or else at librdkafka's mock of
-    one.
+    """Return a producer and a new topic. They use the broker at $KAFKA_BROKER if that is set, and
+    otherwise librdkafka's mock broker.
     """
     broker = os.environ.get("KAFKA_BROKER")
     settings = {"bootstrap.servers": broker} if broker else {"test.mock.num.brokers": 1}

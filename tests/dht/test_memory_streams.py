@@ -1,4 +1,4 @@
-"""The in-memory twin's streams behave as TCP's do."""
+"""Tests that the streams of the simulated in-memory network behave like TCP streams."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_streams_share_what_their_senders_link_carries(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pass_on, *first, 100_000)
         nursery.start_soon(pass_on, *second, 10_000)
-    # the short one does not wait for the long one
+    # The short transfer does not wait for the long transfer.
     assert ended_s == pytest.approx([0.02, 0.11], abs=0.01)
 
 

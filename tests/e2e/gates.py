@@ -1,13 +1,14 @@
-"""A word from the test that a running job waits for: so no test counts on a job's not being over
-yet, however slow the machine.
+"""A gate makes a running job wait until the test lets it continue.
+
+With a gate, a test can be sure that its job is still running, however slow the machine is.
 
     gate = Gate(tmp_path / "gate")
     job = peer.detached(GATE + "print('begun', flush=True); gate(); print('done')", *gate.options)
     ...  # whatever must happen while the job runs
     gate.open()
 
-A script's tasks may wait, too: then `seen` tells on which peers. Where a script waits more than
-once it numbers its gates: `gate(2)` passes after `open(2)`.
+A script's tasks may wait at a gate too, and `seen` then reports on which peers they are waiting. A
+script that waits more than once numbers its gates: `gate(2)` returns after `open(2)`.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ def gate(number=1):
         while int(path.read_text()) < number:
             time.sleep(0.01)
 """
-"""What a script begins with that waits."""
+"""The source of the function `gate`. A script that waits at a gate must begin with this text."""
 ALL = 1 << 60
 
 
 class Gate:
-    """Closed at first. `path`: where its file is to be."""
+    """A gate that starts closed. Its state is stored in the file at `path`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -40,20 +41,20 @@ class Gate:
 
     @property
     def environment(self) -> dict[str, str]:
-        """For `python job.py`."""
+        """The environment variables that pass the gate to `python job.py`."""
         return {"GATE": str(self._path)}
 
     @property
     def options(self) -> tuple[str, str]:
-        """For `grid submit`."""
+        """The options that pass the gate to `grid submit`."""
         return "--env", f"GATE={self._path}"
 
     def seen(self, *peers: str) -> bool:
-        """Whether scripts or tasks on all of these peers have come to a gate."""
+        """Return whether a script or task has reached a gate on each of these peers."""
         return all((self._path.parent / f"{self._path.name}.{peer}").exists() for peer in peers)
 
     def open(self, number: int = ALL) -> None:
-        """Let pass who waits at the gates up to this one."""
+        """Open all gates up to and including `number`."""
         new = self._path.with_name(self._path.name + ".new")
         new.write_text(str(number))
         os.replace(new, self._path)

@@ -1,5 +1,6 @@
-"""`grid.connect`: a process like a notebook's kernel drives a job on two peers, the second with
-other packages than its own.
+"""Tests `grid.connect`, with which a process such as a notebook's kernel runs a job on two peers.
+
+The second peer does not have the packages that the process has installed.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ SHADES = {
     "shades-1.5.dist-info/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     "shades-1.5.dist-info/RECORD": "shades.py,,\nshades-1.5.dist-info/METADATA,,\nshades-1.5.dist-info/WHEEL,,\n",
 }
-"""A distribution that the connected process has installed, and no peer."""
+"""A distribution that is installed in the connected process, but not on any peer."""
 LOCAL = {
     "tints.py": "GREEN = 'moss'\n",
     "tints-2.dist-info/METADATA": "Metadata-Version: 2.1\nName: tints\nVersion: 2\n",
     "tints-2.dist-info/direct_url.json": '{"url": "file:///home/somebody/tints", "dir_info": {}}',
     "tints-2.dist-info/RECORD": "tints.py,,\ntints-2.dist-info/METADATA,,\n",
 }
-"""One that was installed from a folder: there is no index that has it."""
+"""A distribution that was installed from a folder, and that no package index offers."""
 
 
 def write(folder: Path, files: dict[str, str]) -> None:
@@ -44,13 +45,13 @@ def write(folder: Path, files: dict[str, str]) -> None:
 
 @pytest.fixture(scope="module")
 def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
-    """Two peers that install packages from an index of one."""
+    """Start two peers that install packages from an index with a single package."""
     root = tmp_path_factory.mktemp("connect")
     wheel = root / "index" / "shades" / "shades-1.5-py3-none-any.whl"
     wheel.parent.mkdir(parents=True)
     with zipfile.ZipFile(wheel, "w") as archive:
         for name, text in SHADES.items():
-            # without a date: locks are cached, with its hash
+            # The entries have a fixed date, because cached lock files contain the wheel's hash.
             archive.writestr(zipfile.ZipInfo(name), text)
     digest = hashlib.sha256(wheel.read_bytes()).hexdigest()
     (wheel.parent / "index.html").write_text(

@@ -1,4 +1,4 @@
-"""Work over several peers: shares, steals, newcomers and losses, inputs, environments."""
+"""Tests jobs on several peers: work stealing, peers that join or die, inputs and environments."""
 
 from __future__ import annotations
 
@@ -31,24 +31,26 @@ def work(i):
 print(sum(grid.map(work, range({COUNT}))))
 """
 )
-"""Tasks that wait at the gate, so that others come and take some."""
+"""A script whose tasks wait until the test opens a gate, so that other peers have time to take
+some.
+"""
 SUM = f"{sum(i * i for i in range(COUNT))}\n"
 
 
 def done_by(shown: object) -> dict[str, int]:
-    """Tasks settled by each peer."""
+    """Return the number of tasks that each peer has finished."""
     assert isinstance(shown, dict)
     return {peer: counts["done"] for peer, counts in shown["peers"].items()}
 
 
 @pytest.fixture
 def gate(tmp_path: Path) -> Gate:
-    """For one job."""
+    """Return a closed gate for one job."""
     return Gate(tmp_path / "gate")
 
 
 def work(gate: Gate, *peers: Peer) -> None:
-    """Wait until each of these has a task, which waits at the gate."""
+    """Wait until each of these peers has a task that is waiting at the gate."""
     for peer in peers:
         until(lambda peer=peer: gate.seen(peer.id), f"{peer.home.name} works")  # type: ignore[misc]
 
@@ -86,7 +88,8 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
     done = first("result", job)
     assert (done.status, done.out) == (0, SUM)
     shown = first.show(job)
-    # by whom is open: what stands at the gate for long runs twice, and one counts
+    # We can't predict which peer finishes a task. A task that waits long at the gate is started on
+    # a second peer too, and only one of the two runs counts.
     assert sum(done_by(shown).values()) == COUNT
     assert shown["stages"][0]["done"] == COUNT
     assert shown["stages"][0]["failed"] == 0
@@ -95,7 +98,9 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
 
 @pytest.mark.long
 def test_stopped_peer_is_worked_around(grid: Grid, gate: Gate) -> None:
-    """SIGSTOP: its connections stand, it says nothing; later it wakes with work that others did."""
+    """A peer that gets SIGSTOP stays connected but silent. When it resumes, other peers have
+    already finished its tasks.
+    """
     first = grid.found()
     second = grid.join(first)
     job = first.detached(SQUARES, *gate.options, "--alone-after", "1s")

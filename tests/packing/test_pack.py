@@ -21,7 +21,7 @@ from grid.packing.pack import PackError, Submission, pack
 
 @pytest.fixture
 def desk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder to write scripts in, which is also where the user stands."""
+    """Return a folder for scripts, and make it the working directory."""
     folder = tmp_path / "desk"
     folder.mkdir()
     monkeypatch.chdir(folder)
@@ -64,7 +64,7 @@ def members(submission: Submission) -> list[str]:
 
 
 def manifest(submission: Submission) -> dict[str, bytes]:
-    """The inputs as a worker would read them, checked against their names."""
+    """Return the inputs as a worker would read them, finding each stored file by its hash."""
     assert submission.manifest is not None
     blobs = {
         blake3(Path(path).read_bytes()).hexdigest(): Path(path).read_bytes()

@@ -1,4 +1,4 @@
-"""A copied home becomes another member than the one it was copied from."""
+"""Tests that a copy of a peer's home (its data folder) can become a separate member of the grid."""
 
 from __future__ import annotations
 
@@ -40,7 +40,8 @@ def test_member_that_may_invite_admits_itself(tmp_path: Path) -> None:
         before[0].owner,
     )
     assert after[1] == before[1]
-    assert list(home.jobs.iterdir()) == []  # its copies of jobs' logs are the other machine's
+    # The copied job logs belong to the original machine, so they are moved aside.
+    assert list(home.jobs.iterdir()) == []
     assert (home.path / "aside" / "job" / "raft-ab").exists()
 
 

@@ -1,4 +1,7 @@
-"""Linux-only names stay inside the platform layer and the sandbox, and Windows gets advice."""
+"""Tests that only the platform layer and the sandbox use Linux-only names.
+
+On Windows, the package must print advice instead of crashing.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,17 @@ from tests import PATIENCE_S
 from tests.platform.bare.sitecustomize import LINUX_ONLY, LINUX_ONLY_IN_C
 from tests.program import ROOT
 
-# the last only recognizes Windows
+# `cli/__init__.py` is listed only because it checks whether it runs on Windows.
 MAY_USE_LINUX = ("grid/platform/", "grid/worker/sandbox/", "cli/__init__.py")
 NAME = re.compile("|".join([*LINUX_ONLY.values(), LINUX_ONLY_IN_C, "epoll", "madvise"]))
 PATH = re.compile(r"/(proc|sys)/.|/dev/(shm|fd)\b")
-"""A file in one of Linux's own folders. To name just the folder, as one to keep out of, is
-portable.
+"""Matches a file in a Linux-only folder. The folder's name alone does not match, because portable
+code may name the folder in order to avoid it.
 """
 
 
 def linux_only(source: str) -> list[str]:
-    """Return the names and paths in a module that only Linux has, and its looks at the system's
+    """Return a module's uses of Linux-only names and paths, and its checks of the platform's
     name.
     """
     found = []

@@ -1,4 +1,4 @@
-"""Events enter the log in the order in which they happened, whatever has to be stored first."""
+"""Tests that events enter a job's log in order, even if their data must be stored first."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests import PATIENCE_S
 ME = PeerId(b"m" * 20)
 JOB = JobId(b"j" * 32)
 SLOW_US = 10_000_000
-"""Dearer to make than to copy, whatever the size."""
+"""A run time so long that a result of any size is cheaper to copy than to compute again."""
 
 
 class FakeReplica:
@@ -113,7 +113,7 @@ async def test_blobs_that_tasks_stored_are_named_with_their_results(world: World
     world.recorder.stored(ME, (0, 1), b"a" * 32, 5)
     world.recorder.stored(other, (0, 1), b"b" * 32, 6)
     world.recorder.stored(other, (0, 2), b"c" * 32, 7)
-    # of the others' blobs the copy manager hears from them
+    # The copy manager learns about other peers' blobs from those peers, not from the recorder.
     assert world.kept == [(b"a" * 32, 5, math.inf, [])]
     for task in range(3):
         world.done(task, b"x")
@@ -217,7 +217,9 @@ async def test_what_is_cheaper_to_make_than_to_copy_is_not_kept(world: World) ->
 async def test_small_results_quicker_made_than_kept_are_not_kept(
     world: World, nursery: trio.Nursery
 ) -> None:
-    """Once their bytes don't fit into the log itself any more; those that took longer are."""
+    """This applies to results that no longer fit into the log itself. Results that took longer to
+    compute than to store are kept.
+    """
     data = b"c" * (INLINE_RANGE_BYTES + 1)
     quick_us = int(COPY_S * 1e6)
     world.done(0, data, elapsed_us=quick_us)

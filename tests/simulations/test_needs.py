@@ -26,7 +26,9 @@ from tests.simulations import test_takeover
 
 FEATURE = "teleport"
 RELEASES = {"N": (*features.SUPPORTED, FEATURE), "t": features.SUPPORTED, "o": ()}
-"""A machine runs the Next release, which has the feature, this one, or an old one without any."""
+"""The features of each simulated release. "N" is the next release, which has the new feature. "t"
+is this release, and "o" is an old release without any features.
+"""
 JOB = Job("uses", 24, 1.0)
 ALONE = (
     b"grid: the job needs the feature 'teleport', and no other machine with it could take a copy of the job: "
@@ -36,8 +38,8 @@ long = pytest.mark.long
 
 
 class Story(test_takeover.Story):
-    """The script begins a slow map, waits for `go`, needs the feature, and then uses it in a
-    map.
+    """A scenario in which the script starts a slow map and waits for `go`. The script then declares
+    that it needs the new feature, and uses the feature in another map.
     """
 
     def prepare(self, monkeypatch, releases, in_task):
@@ -259,7 +261,9 @@ def test_without_replacements_replicas_are_dropped_and_an_updated_one_returns(pl
 
 
 MOMENTS = [-1.0, 0.0, 0.1, 0.3, 0.6, 0.9, 1.2, 1.5, 1.8, 3.0]
-"""Seconds from the request to the death. The group changes one member every quarter of a second."""
+"""The delays in seconds between the script's request for the feature and a machine's death. The
+job's Raft group changes one member every quarter of a second.
+"""
 
 
 @pytest.mark.parametrize(

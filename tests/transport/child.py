@@ -1,5 +1,6 @@
-"""A peer in a process of its own, for tests that kill it: `python -m tests.transport.child NUMBER`
-prints its port.
+"""Runs a peer in a separate process, for tests that kill the peer.
+
+`python -m tests.transport.child NUMBER` starts the peer and prints its port.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Blobs over links of their own."""
+"""Tests transfers of blobs (stored files), which use separate connections between peers."""
 
 from __future__ import annotations
 
@@ -119,9 +119,10 @@ async def test_heartbeats_pass_megabytes(clock: Any, world: World, grid: Grid) -
 
 
 async def test_reader_that_cannot_dial_is_served_back(clock: Any, world: World, grid: Grid) -> None:
-    """Behind a NAT only one side can dial; blobs go both ways all the same."""
+    """Behind a NAT, only one peer can open connections. Blobs must still flow both ways."""
     async with peers(world, grid, 2) as (one, two):
-        two.known.clear()  # two knows no address of one
+        # Peer `two` has no address for peer `one`.
+        two.known.clear()
         one.tells_address = False
         one.handler.blobs[NAME] = b"blob of one"
         await one.mesh.connect(two.id)
@@ -219,7 +220,7 @@ async def test_chunks_are_compressed_where_it_helps(
         data = two.handler.blobs[NAME] = (
             lines[:BLOB_CHUNK_BYTES] if text else random.Random(1).randbytes(BLOB_CHUNK_BYTES)
         )
-        # shows how fast the link is
+        # This first transfer lets the peers measure the link's speed.
         assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data
         began_s = trio.current_time()
         assert await one.mesh.read_blob(two.id, NAME, 0, len(data)) == data

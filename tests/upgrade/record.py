@@ -1,9 +1,12 @@
-"""Add what is new to the snapshots in `recorded/`. Nothing that they hold is dropped or narrowed.
+"""Adds new facts about the public interfaces and formats to the snapshots in `recorded/`.
+
+The facts that the snapshots already hold are never removed or weakened.
 
     python -m tests.upgrade.record           # what today's code offers
     python -m tests.upgrade.record 871222d   # what an earlier release offered
 
-Pickles and signed values are recorded from 871222d alone, because its peers accept no others.
+Pickles and signed values are recorded only from release 871222d, because peers of that release
+accept only the exact forms that it produces.
 """
 
 from __future__ import annotations
@@ -18,7 +21,8 @@ from tests.upgrade import pickle_names, snapshot, tour
 from tests.upgrade.releases import FIRST, SECOND, probe, python_of
 
 NOT_KEPT_FROM_FIRST = (
-    # The second release gave these another meaning, which stays: see docs/start/install.md.
+    # The second release changed the meaning of these arguments, and the new meaning stays. See
+    # docs/start/install.md.
     "grid.File(",
     "grid.File requires",
     "trust: trusted[]",
@@ -26,10 +30,10 @@ NOT_KEPT_FROM_FIRST = (
     # `Executor` takes options in the place of `max_workers`.
     "grid.File.open(",
     "grid.Executor(call_options) position",
-    # The command only said that it was not built yet.
+    # In the first release, this command only reported that it was not implemented.
     "revoke:",
 )
-"""Beginnings of the names of facts that only the first release had, and that are not recorded."""
+"""A fact of the first release is not recorded if its name starts with one of these prefixes."""
 
 
 def record(commit: str, folder: Path) -> None:

@@ -1,4 +1,7 @@
-"""A home that 19180a6 made opens whole, also after 871222d has set its jobs aside."""
+"""Tests that a home (a peer's data folder) from release 19180a6 opens without any loss.
+
+This must hold even if release 871222d has already moved the home's jobs aside as unreadable.
+"""
 
 import shutil
 
@@ -42,8 +45,8 @@ def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path, 
 
 
 def plant_running_job(old, peers):
-    """Give stopped peers the old home's running job, as if the first had submitted it to all
-    three.
+    """Copy the old home's running job to three stopped peers, as if the first peer had submitted
+    it.
     """
     source = old.path / "jobs" / old.running
     home = Home(peers[0].home)

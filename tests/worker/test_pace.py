@@ -1,4 +1,4 @@
-"""Pace and grain."""
+"""Tests the estimates of task durations, and the sizes of the batches that workers get."""
 
 from __future__ import annotations
 

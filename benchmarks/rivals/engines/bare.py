@@ -1,5 +1,6 @@
-"""No engine: forked processes that each do their share of the tasks. Nobody can be better; what is
-lost is the machine's.
+"""A baseline without any engine, in which each forked process runs a fixed share of the tasks.
+
+No engine can have less overhead, so any inefficiency in this baseline is due to the machine.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from benchmarks.rivals.engines.base import Engine
 
 
 def serve(connection: Connection) -> None:
-    """A worker: one share at a time."""
+    """Run in a worker process, and compute one share of the tasks at a time."""
     while True:
         given = connection.recv()
         if given is None:
@@ -23,7 +24,9 @@ def serve(connection: Connection) -> None:
 
 
 class Bare(Engine):
-    """Shares are cut beforehand: right only for tasks of one length."""
+    """Divides the tasks equally in advance, which balances the load only if they take equally
+    long.
+    """
 
     name = "bare"
     rows: ClassVar[frozenset[str]] = frozenset({"efficiency"})

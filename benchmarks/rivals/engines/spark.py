@@ -1,4 +1,8 @@
-"""Spark in local mode: a Spark job a call, slices chosen by hand, arrays broadcast."""
+"""Runs the benchmarks with Spark in local mode.
+
+Each call becomes one Spark job. The numbers of slices (Spark's partitions) are fixed in this file,
+and arrays are sent as broadcast variables.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +16,12 @@ from benchmarks.rivals import work
 from benchmarks.rivals.engines.base import Engine, environment
 
 SLICES = 4
-"""Of a worker: enough to balance, few enough to be cheap."""
+"""The number of slices per worker. It is enough to balance the load, but adds little overhead."""
 FAILURES_MAX = 4
 
 
 class Spark(Engine):
-    """`local[N]`."""
+    """Spark with the master URL `local[N]`, which runs N tasks at a time on this machine."""
 
     name = "spark"
     modules = ("pyspark",)
@@ -52,7 +56,7 @@ class Spark(Engine):
         self.session.stop()
 
     def submit(self, function: Callable[..., Any], *args: Any) -> Any:
-        """A job of one task: it is over when this returns."""
+        """Run the call as a Spark job with one task, wait for it, and return its result."""
         return self.context.parallelize([args], 1).map(lambda given: function(*given)).collect()[0]
 
     def result(self, handle: Any) -> Any:

@@ -12,9 +12,9 @@ one iteration to the next would silently be reset. In this example, `total` is s
         grid.checkpoint(step)
 
 This module runs in the script's process. It parses the loop's source to find the variables that are
-read before they are assigned, and drops those that come from `grid.resume`. At each checkpoint it
-compares the remaining variables with their first values. Loops over a stream, which save their
-state automatically, get the same check.
+read before they are assigned, and ignores the variables whose values come from `grid.resume`. At
+each checkpoint it compares the remaining variables with their first values. A loop over a stream of
+records saves checkpoints automatically, and gets the same check.
 
 The check catches common mistakes, but not all. It does not look into functions that the loop calls,
 or into instances of the script's own classes.
@@ -50,8 +50,8 @@ class LoopState:
 
     def __init__(self, frame: FrameType, state: object = None) -> None:
         self.restarts = 0
-        """The line number of the loop if it is a `for` loop that would start again at its first
-        item after a restart, and 0 otherwise.
+        """The loop's line number if a restart would repeat its iterations, and 0 otherwise. Only a
+        `for` loop can have this problem, by starting again at its first item.
         """
         self._code = frame.f_code
         self._watched: list[str] = []

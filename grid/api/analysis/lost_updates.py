@@ -106,8 +106,8 @@ def watched(
     The result is an entry for the process state that is sent with the function (see
     `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
     entry holds two tuples of names. The first lists the variables that tasks must not change. The
-    second lists the random number generators to reseed, and a notice about those is printed once
-    per function name.
+    second lists the random number generators to reseed, and the user is notified of the reseeding
+    once per function name.
 
     `given` holds the iterables from which the function's arguments will come.
     """
@@ -137,7 +137,8 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
     """Return the names of the variables that tasks can change and that the script may read
     afterwards.
 
-    The result may include the special names ARGUMENT, OBJECT and PRIVATE.
+    The result may also include the special names ARGUMENT, PRIVATE and `uses.OBJECT`, which are not
+    names of variables.
     """
     names = {
         name
@@ -356,8 +357,8 @@ class Guard:
             if name in variables
         ]
         self._argument_due = self._due = 0
-        """The times at which the next full comparison of an argument and the next comparison of a
-        variable are due, on the clock of `time.perf_counter_ns`.
+        """Two deadlines on the clock of `time.perf_counter_ns`. The first is for the next full
+        comparison of an argument, and the second is for the next comparison of a variable.
         """
 
     def seeding(
@@ -403,7 +404,7 @@ class Guard:
 
         The direct contents of the arguments are compared for every task. Deeper contents are
         compared only when the time budget allows. A task may change an argument if it also returns
-        that argument.
+        that argument, because the script then receives the change.
         """
         clock = time.perf_counter_ns
 

@@ -1,13 +1,13 @@
 """Sends requests from a script or a worker to its peer, and waits for the replies.
 
-The peer is the grid's daemon on this machine. A process asks it, for example, to store or fetch a
-blob (a file named by the hash of its content), to open an input file, or to count the grid's slots.
-Large data is not sent over the socket. It is written to a file in the spool folder, which both
-processes can access, and the request names that file.
+The peer is the grid's daemon on this machine. For example, a process may ask the peer to store or
+fetch a blob (a file named by the hash of its content), to open an input file, or to count the
+grid's slots. Large data is not sent over the socket. It is written to a file in the spool folder,
+which both processes can access, and the request names that file.
 
-A session is a process's connection to its peer, and each session has one `Requests` object. Modules
-that the session's own module imports can't import the session in turn, so they get that object from
-`current()` in this module.
+A session is a process's connection to its peer, and each session has one `Requests` object. Some
+modules can't import the session, because that would create an import cycle. They get the `Requests`
+object from `current()` instead.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from grid.ipc import wire
 class Requests:
     """The pending requests of one session. Any thread may make a request.
 
-    `send` is `Session.send` and `wait` is `Reading.wait`.
+    The session supplies two functions. `send` sends a message to the peer (`Session.send`), and
+    `wait` blocks a thread that is waiting for its reply (`Reading.wait`).
     """
 
     def __init__(

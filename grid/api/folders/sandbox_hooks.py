@@ -1,13 +1,14 @@
 """Warns when the sandbox keeps a job from opening a file or resolving a host name.
 
-An uncaught error gets an explanatory note without any patch (`sandbox_messages.note`). The two
-patches here are for errors that the job catches. For example, `configparser` skips a file that it
-can't open, and a scraper skips a page that it can't fetch. The job would then succeed with a
-different result than on the user's machine, and nothing would say why.
+If the job doesn't catch the error, `sandbox_messages.note` adds an explanation to it. This module
+handles the errors that the job does catch, by patching the functions that open files and resolve
+host names. For example, `configparser` skips a file that it can't open, and a scraper skips a page
+that it can't fetch. The job would then succeed with a different result than on the user's machine,
+and nothing would say why.
 
-Libraries also probe for files and hosts on their own, which should not cause warnings. A path
-therefore is reported only if the job's own code opens it or has passed it to a library. A host name
-is not reported if a library looks it up while being imported.
+Libraries also probe for files and hosts on their own, which should not cause warnings. A path is
+therefore reported only if the job's own code opens it or has passed it to a library. A host name is
+not reported if a library looks it up during the library's import.
 """
 
 from __future__ import annotations

@@ -56,8 +56,8 @@ EXCEPTION_BYTES_MAX = 1 << 20
 can't be reduced to this size, the caller receives only its text.
 """
 READ_BYTES_MIN = 64 << 10
-"""The smallest read of a blob (a stored file) that is reported to the scheduler, so that the task
-can run on a machine that has the blob.
+"""The smallest read of a blob (a stored file) that is reported to the scheduler. The scheduler uses
+these reports to run a task on a machine that already has the blob.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
@@ -74,7 +74,7 @@ class SegmentWriter:
     """Collects values into one segment.
 
     `kind` says how an item is passed to a function (see `Segment`). `table` collects the script's
-    classes that the values use, and several writers may share it.
+    classes that the values use. Several writers may share one table.
     """
 
     flags = 0
@@ -88,8 +88,8 @@ class SegmentWriter:
         pickled together are counted only after `flush`.
         """
         self.reads: list[Read] = []
-        """The large reads of blobs (stored files) that the items will cause, each with the position
-        of its item.
+        """The large parts of blobs (stored files) that the segment's tasks will read, each with the
+        position of the task's item.
         """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []

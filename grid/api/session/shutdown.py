@@ -53,13 +53,14 @@ def finish() -> None:
 
 
 def _keep_modules() -> None:
-    """Make Python clear the globals of the script's modules at exit, which closes their files.
+    """Make Python clear the script's globals at exit, which closes any open files in them.
 
-    If something still refers to a module's globals, Python clears them only if the module object is
-    alive too. A reference from the globals to the module ensures that.
+    At exit, Python clears the globals only of modules that are still alive. A module's globals can
+    outlive the module if something else refers to them, and would then never be cleared. We
+    therefore store a reference to each module in its own globals.
     """
     for name, module in list(sys.modules.items()):
-        # OSError means that the script has removed its working folder.
+        # Checking a module's path raises OSError if the script has removed its working folder.
         with contextlib.suppress(OSError):
             if type(module) is ModuleType and (
                 name == "__main__" or module_origin.is_own(vars(module).get("__file__"))

@@ -87,8 +87,8 @@ def summed(text: str) -> set[str]:
 
 
 def tables(text: str, given: Iterable[str]) -> list[str]:
-    """Return the `given` table names that the query may use, followed by the paths that it
-    reads.
+    """Return the names in `given` that the query may use as tables, followed by the paths that the
+    query reads.
     """
     used = names(text)
     return list(
@@ -205,7 +205,7 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
 
 def columns(text: str) -> tuple[str, ...]:
-    """Return the lower-case name of every column that the query reads, along with its other words.
+    """Return the query's words in lower case, which include every column that the query reads.
 
     Return an empty tuple if the query may read columns that it doesn't name, as `SELECT *` does.
     """

@@ -5,7 +5,8 @@ calls. In an *attached* job, the driver is the user's own process. It connects t
 socket, and that connection then carries its calls and their results.
 
 Like any other job, an attached job is signed, and other peers run its tasks. But no peer can
-restart the user's process, so the job is not replicated and ends when the connection closes.
+restart the user's process, so no other peer keeps a copy of the job, and the job ends when the
+connection closes.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class AttachedJob(JobRun):
             place.runner.start_worker()
         driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
-        # For this driver, `base_snapshot` holds the path of its working folder in the job's files.
+        # For an attached driver, the field `base_snapshot` has a different use. It holds the path
+        # of the driver's working folder, relative to the root of the job's files.
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(

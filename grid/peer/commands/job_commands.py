@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
-"""The most answers into which a job's list of output files may be split. The list takes up to 4 MiB
-in its stored form, and up to 24 MiB as JSON.
+"""The most parts in which another peer may send a job's list of output files. The list takes up to
+4 MiB in its stored form, and up to 24 MiB as JSON.
 """
 HOLDERS_ASKED_MAX: Final = 16
 """The largest number of peers that are asked for one of a job's output files."""
@@ -148,8 +148,8 @@ class Commands:
         """Stream a job's events, and then its outcome.
 
         `params` may have the starting positions "from_stdout", "from_stderr" and "from_print". If
-        its "prints" is false, the text that tasks print is omitted. `Follower` explains "by" and
-        "shown".
+        its "prints" is false, the text that tasks print is omitted. The parameters "by" and "shown"
+        are described in the class `Follower`.
         """
         stdout, stderr = int(params.get("from_stdout", 0)), int(params.get("from_stderr", 0))
         prints = int(params.get("from_print", 0)) if params.get("prints", True) else -1
@@ -267,10 +267,10 @@ class Commands:
     # ---- about jobs ----
 
     async def jobs(self, call: Call) -> Any:
-        """Return the running and recent jobs that this peer or any reachable peer knows.
+        """Return the running and recent jobs that are known to this peer or any reachable peer.
 
-        If the parameter "older" is set, this peer's older ended jobs are sent too. They are sent as
-        events, because they may not fit into one reply.
+        If the parameter "older" is set, this peer's older ended jobs are sent too. They may not all
+        fit into the reply, so they are streamed ahead of it in batches.
         """
         older = bool(call.params.get("older"))
         rows = await self.job_list.rows(older=older)

@@ -6,10 +6,11 @@ replica. The peer that leads the log also runs the job's script.
 The life of a job:
 
 - `submission.py` turns a packed script into a signed job, and chooses the peers for its replicas.
-- `hosted_jobs.py` follows the logs that have a replica on this peer. It starts a job's script when
-  this peer becomes the leader.
-- `led_jobs.py` connects each job that this peer leads to the other peers. It uses `verification.py`
-  for `--verify`, and `need_gate.py` for features that older peers lack.
+- `hosted_jobs.py` watches the replicas that this peer stores. It starts a job's script when this
+  peer becomes the leader.
+- `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
+  uses `verification.py` for `--verify`, and `need_gate.py` when a job needs a feature that older
+  peers lack.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.
 

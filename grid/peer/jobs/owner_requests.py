@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
 
 CLOSING_S: Final = 8.0
-"""The time that "forget" waits for the log of a job that has just ended to be closed. It is shorter
-than the sender's timeout, so that the sender still gets a reply.
+"""If a job has only just ended, "forget" waits this long for the job's log to close. The wait is
+shorter than the sender's timeout, so that the sender still gets a reply.
 """
 MACHINES_ASKED_MAX: Final = 64
 """The maximum number of machines that are asked to forget a job. The job's replicas (the machines
@@ -42,7 +42,7 @@ that store its log) are chosen first, and then other connected peers.
 """
 DOWNLOADS_MAX: Final = 32
 """The number of jobs whose unfinished downloads this peer tracks at once."""
-FORGOTTEN: Final = "its owner asked for that (grid forget)"
+FORGOTTEN: Final = "its owner ran grid forget"
 
 
 @dataclass
@@ -59,7 +59,7 @@ class OwnerRequests:
     # ---- asking ----
 
     async def forget(self, job: JobId) -> dict[str, Any]:
-        """Remove a job from every reachable machine, and return where it was and wasn't removed.
+        """Remove a job from every reachable machine. Report which machines removed it or kept it.
 
         Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
@@ -68,7 +68,7 @@ class OwnerRequests:
             shown = (await self.queries.ask(job, "show", {}))[0]
         except ControlError as error:
             # A job that is reported as removed may still exist on a machine that was switched off
-            # at the time, so the machines are asked anyway.
+            # during the removal, so the machines are asked anyway.
             if error.code != REMOVED:
                 raise
         else:
@@ -111,9 +111,9 @@ class OwnerRequests:
         if peer == self.jobs.me:
             await self.queries.local.answer(job, "forget", {}, peer)
             return
-        # The "credentials" request serves as a probe, because every release answers it if the peer
-        # has the job. The request also opens a connection, whose handshake shows which features the
-        # peer has.
+        # First find out whether the peer has the job. We use the "credentials" request for that,
+        # because peers of every release answer it if they have the job. The request also opens a
+        # connection, whose handshake shows which features the peer has.
         await self.queries.request_unproved(peer, job, "credentials", {})
         if not self._understands(peer):
             raise ControlError("too-old", "it runs an older release, which can't forget jobs")

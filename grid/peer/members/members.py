@@ -3,10 +3,10 @@
 A revocation is a signed statement in the roster, the list of membership statements that all peers
 share. When the roster changes, this module reacts as follows:
 
-- Connections to a revoked machine are closed, and the jobs that it submitted are cancelled by their
-  current or next leader.
-- Other jobs treat the revoked machine as if it had crashed. If it stored a replica of a job's log,
-  the signatures that it made in that role remain valid.
+- Connections to a revoked machine are closed. Each job that the machine submitted is cancelled by
+  the job's leader (the peer that runs its script), or by the next peer that takes the job over.
+- Other jobs treat the revoked machine as if it had crashed. If the machine stored a replica of a
+  job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
   revocation, and never merely because another peer refuses it.
 """

@@ -1,4 +1,4 @@
-"""Decides whom this peer trusts, and what other members and their jobs may do here.
+"""Decides whom this peer trusts, and what other members and their jobs may do on this machine.
 
 - `access.py` says who may send each type of message, and which peers may run a job.
 - `trust.py` stores the list that `grid trust` edits.

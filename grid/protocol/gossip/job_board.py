@@ -7,9 +7,10 @@ must verify an announcement before it is stored here.
 After a network partition, a job may have several histories, called branches, each with its own
 leader. `branches.wins` decides whether an announcement replaces the stored one.
 
-A job that has ended stays in the table, so that users can ask for its outcome. Only the outcome of
-a winning branch can replace that outcome, and losing outcomes are remembered as conflicts. When the
-table is full, ended jobs are evicted first, and then the jobs that have been silent longest.
+A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
+replaced only by the outcome of a branch that wins against it. The outcomes of losing branches are
+remembered as conflicts. When the table is full, ended jobs are evicted first, and then the jobs
+that have been silent longest.
 """
 
 from __future__ import annotations
@@ -70,11 +71,11 @@ class Entry:
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
     """True if a peer that stores the outcome has reported that the job ended. This is needed
-    because no leader may be left to announce the end.
+    because the job might have no leader left that could announce the end.
     """
     chain: Chain = ()
-    """The submitter's certificate chain from the first announcement. It is kept because the chains
-    in later announcements are not verified.
+    """The submitter's certificate chain, taken from the first announcement. Only the first
+    announcement's chain is verified, so later announcements don't replace it.
     """
     helpers: set[PeerId] = field(default_factory=set)
     """The peers that have proved to this peer that they were given tasks of the job."""
@@ -99,8 +100,8 @@ class Entry:
 
     @property
     def holders(self) -> tuple[PeerId, ...]:
-        """The peers that most likely store the job's log. The leader comes first, then the peers in
-        `voters`, then the job's first leader and the peers that were first chosen to store the log.
+        """The peers that most likely store the job's log, in this order: the current leader, the
+        peers in `voters`, the job's first leader, and the peers originally chosen to store the log.
         """
         first = (first_leader(self.spec), *self.spec.replicas)
         return tuple(

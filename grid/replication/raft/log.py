@@ -10,8 +10,8 @@ on Raft.
   that a follower that is slightly behind can catch up without the snapshot. The entry just before
   the first one in memory is called the base.
 - The configuration, which is the list of the group's members, is stored in log entries. The latest
-  one applies even before it is committed. If that entry is truncated, the previous one applies
-  again.
+  configuration applies even before its entry is committed. If that entry is truncated, the previous
+  configuration applies again.
 - Committed entries are never truncated. An attempt to do so raises InvariantError.
 """
 
@@ -180,7 +180,7 @@ class RaftLog:
         return tuple(self._entries[first - self._base_index - 1 : last - self._base_index])
 
     def batch(self, first: int, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the entries from `first` on that fit both limits.
+        """Return as many entries as fit within both limits, starting at index `first`.
 
         The first entry is returned even if it is larger than `bytes_max`.
         """
@@ -218,14 +218,14 @@ class RaftLog:
         return index
 
     def append(self, entries: tuple[Entry, ...], commit: int) -> None:
-        """Append `entries`, replacing all existing entries from the index of the first one on.
+        """Append `entries`, after removing any existing entries at or after their first index.
 
         Raises InvariantError if that would leave a gap or replace an entry at or before `commit`.
         """
         first = entries[0].index
         if first <= commit or not self._base_index < first <= self.last_index + 1:
             raise InvariantError(
-                f"entries from {first} on would replace committed ones or leave a gap ({commit=})"
+                f"appending at {first} would replace committed entries or leave a gap ({commit=})"
             )
         position = first - self._base_index - 1
         self.bytes_after_snapshot -= sum(entry.size_bytes for entry in self._entries[position:])

@@ -3,14 +3,14 @@
 The leader is the peer that runs the job's script. The script *declares* tasks to the leader, in
 *stages* such as one `map` call. A peer that runs tasks for the leader is a *helper*. It sends its
 results in signed, numbered *batches* (`Completion` messages), and repeats each batch until the
-leader acknowledges it. The numbering restarts with each *session* of the helper. A small result is
-contained in the batch. For a large result, the batch has only the hash of a file (a blob), which
-the leader fetches.
+leader acknowledges it. Each batch belongs to a *session*, a sequence of batches whose numbering
+starts at 1. A small result is contained in the batch. For a large result, the batch has only the
+hash of a file (a blob), which the leader fetches.
 
 - Each batch counts once, however often it is sent.
-- A helper may forget its results once they are acknowledged, and a later leader must still know
-  them. A batch is therefore acknowledged only when all its results have arrived and the job's log
-  has committed them.
+- A helper may forget its results once they are acknowledged, but a leader that takes the job over
+  will still need those results. A batch is therefore acknowledged only when all its results have
+  arrived and the job's log has committed them.
 - An invalid result, such as one for tasks that were not assigned to the sender, is skipped. The
   rest of its batch still counts.
 - Receiving a batch never blocks. Large results are fetched in the background, a few at a time from
@@ -109,10 +109,10 @@ class Completions:
         signer, completion = open_signed(signed, COMPLETION_DOMAIN, Completion)
         if signer != peer or completion.job != self._scheduler.job:
             raise RefusedError("the batch was not signed by its sender, or belongs to another job")
-        # The leader also passes in the results that it computed while it was still a helper. Those
-        # may name a higher epoch than the current one, because epochs restart when a peer continues
-        # the job without a majority (on a new branch of the log). So its own batches skip the
-        # check.
+        # A new leader also submits the results that it computed while it was still a helper. Epochs
+        # restart when a peer continues the job without a majority (on a new branch of the log), so
+        # those results may name a higher epoch than the current one. The leader's own batches
+        # therefore skip the epoch check.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
             raise FencedError(
@@ -225,8 +225,8 @@ class Completions:
             return not self._scheduler.is_dropped(result.stage)
 
     def replay_ended(self) -> None:
-        """Stop keeping results for undeclared tasks, because the script will not declare them any
-        more.
+        """Stop keeping results for tasks that the restarted script has not declared again. The
+        script's replay is over, so it will not declare those tasks.
         """
         for stage in list(self._undeclared):
             self.redeclared(stage)

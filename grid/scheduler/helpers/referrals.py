@@ -3,8 +3,8 @@
 The leader is the peer that hands out the job's tasks. When it has no queued tasks left, it answers
 a request for tasks with the names of *holders*, which are peers that hold more tasks than they can
 run at once. If the leader always named the busiest holder, all idle peers would ask that holder at
-the same time. The leader therefore names each holder only about as often as the holder has tasks to
-give, no matter how many peers are idle.
+the same time. The leader therefore refers only about as many idle peers to a holder as that holder
+can supply with tasks.
 
 This module does no I/O, and takes the time as an argument.
 """

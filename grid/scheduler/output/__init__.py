@@ -1,6 +1,7 @@
 """Records the text and the files that a job's script produces, on the peer that runs the script.
 
 - `driver_output.py` copies the script's stdout and stderr into the job's log.
-- `output_search.py` finds the files that the job has created or changed, and applies the limits.
+- `output_search.py` finds the files that the job has created or changed, and enforces the limits on
+  output files.
 - `output_files.py` copies those files into the peer's store when the script has ended.
 """

@@ -1,8 +1,8 @@
 """Copies a script's stdout and stderr from their pipes into the job's replicated log.
 
 The *driver* is the process that runs the script, and this module runs in the peer that started it.
-If the script is running again after a change of leader, the output of earlier runs is not recorded
-twice (`grid.scheduler.replay.output`).
+When another peer takes a job over, it runs the script again. Output that an earlier run has already
+produced is then not recorded a second time (`grid.scheduler.replay.output`).
 
 Both `copy` and `drain` read the pipes. Each passes its bytes to the recorder without yielding to
 other coroutines in between, so the two can't reorder the output.

@@ -1,27 +1,31 @@
 """Decides which recorded results belong to the calls that a restarted script makes.
 
-After a job's leader has died, the new leader runs the script again and reuses the results in the
-*record*, which is the job's log. The script declares its calls as *stages* and *segments*. A stage
-is the set of tasks of one `map`, or the submitted calls of one function. A segment holds the
-pickled arguments of consecutive tasks. The `Replayer` passes each of them to `RecordMatcher`, which
-applies these rules:
+A job's leader is the peer that runs its script. After a leader has died, the new leader runs the
+script again and reuses the results in the *record*, which is the job's log. The script declares its
+calls as *stages* and *segments*. A stage is the set of tasks of one `map`, or the submitted calls
+of one function. A segment holds the pickled arguments of consecutive tasks. The `Replayer` passes
+each stage and segment to `RecordMatcher`, which applies these rules:
 
-1. A stage continues a recorded stage that has the same function, the same parent task, and the same
-   choice of ordered or unordered results. Each recorded stage is continued at most once.
+1. A new stage *continues* (is paired with) a recorded stage that has the same function, the same
+   parent task, and the same choice of ordered or unordered results. The parent is the task that
+   opened the stage, if any. Each recorded stage is continued at most once.
 2. A segment that was recorded at the same position, with the same number of tasks and the same
    digest (hash), gets its recorded results. This is the usual case.
 3. In any other segment, submitted calls are matched one by one, because the script may have made
    them in another order. A call is first compared with the recorded call at the same position, and
    then with all recorded calls of the same function and parent.
-4. The items of a `map` match only at their own position. If their bytes differ, their values may
-   still be equal, so the script's process is asked to compare them (`Verdict.compare`).
+4. The items of a `map` match only at their own position. If an item's pickle differs from the
+   recorded pickle, the two values may still be equal, so the script's process is asked to compare
+   them (`Verdict.compare`).
 
 Each recorded result is used at most once. Suppose that the record has `f(1)` and `f(2)`, and the
 script submits `f(2)`, `f(2)` and `f(1)`. The first and the third call get recorded results, and the
 second call runs.
 
-Each recorded result of the script's unordered stages has a *turn*, which is its position in the
-order of delivery. Among equal recorded calls, the one with the lowest turn is used first.
+An unordered stage delivers results as they finish, and a restarted script must receive them in the
+same order as before. Each recorded result of the script's unordered stages therefore has a *turn*,
+which is its position in the order of delivery. Among equal recorded calls, the one with the lowest
+turn is used first.
 
 The matcher works on a copy of the record, because the job's state keeps changing. It does no I/O.
 Some recorded arguments are in blobs, which are files outside the log. `needed` lists them, and the
@@ -65,7 +69,9 @@ class Reuse(NamedTuple):
     source_first: int
     """The number of the recorded task that corresponds to task `lo`."""
     event: RangeDone | TaskFailed
-    """The same event with the current numbers. It must be logged unless `Verdict.same` is True."""
+    """The same event with the current run's stage and task numbers. It must be logged unless
+    `Verdict.same` is True.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,8 +109,9 @@ class RecordMatcher:
         self._called: set[int] = set()
         """The stages that consist of submitted calls."""
         self._passed: dict[tuple[bytes, Parent], int] = {}
-        """The number of recorded calls whose results went unused because the script made a
-        different call at their position, by function and parent. Later calls may still match them.
+        """For each function and parent, the number of recorded calls that were passed over because
+        the script made a different call at their position. Later calls may still match those
+        recorded calls.
         """
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
@@ -246,8 +253,8 @@ class RecordMatcher:
     def _looks_elsewhere(self, stage: int, lo: int, hi: int) -> bool:
         """Return True if an unchanged segment's calls should still be matched one by one.
 
-        That is worthwhile if some of them have no unused result at their own position, while an
-        equal call at another position may have one.
+        That is worthwhile if some of the calls have no unused result at their own position, while
+        an equal call at another position may have one.
         """
         record = self._stages[stage]
         known = entries(record, lo, hi)

@@ -1,13 +1,14 @@
 """Defines the interface through which every result and failure reaches a job's scheduler.
 
-An ordinary job accepts the first result of each task, so its `OpenGate` passes results straight
-on. A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead.
-That gate holds a result back until it has been checked. It also decides which peer runs which task,
-because a check is a second run of a task on a machine that the gate has chosen.
+An ordinary job accepts the first result of each task, so its `OpenGate` passes results straight on.
+A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead. That
+gate holds a result back until it has been checked. A check is a second run of the task on a machine
+that the gate chooses, so that gate also decides which peer runs which task.
 
 The gate runs on the job's *leader*, the peer that runs the script. *Helpers* are the other peers
-that run the job's tasks, which they get in signed lists called *grants*. A *stage* is the tasks of
-one `map` or one function. The rest of the scheduler knows only the `ResultGate` protocol.
+that run the job's tasks, which they get in signed lists called *grants*. A *stage* is the set of
+tasks of one `map`, or the submitted calls of one function. The rest of the scheduler knows only the
+`ResultGate` protocol.
 """
 
 from __future__ import annotations
@@ -90,8 +91,9 @@ class ResultGate(Protocol):
     def assign(
         self, granter: Granter, peer: PeerId, steal: Steal, by_stealing: Callable[[], Granting]
     ) -> Granting:
-        """Choose tasks for a helper that asks for work. Calling `by_stealing` chooses them as in a
-        job without `--verify`.
+        """Choose tasks for a helper that asks for work.
+
+        The gate may call `by_stealing`, which chooses the tasks as in a job without `--verify`.
         """
 
     def declined(self, work: TaskRange) -> None:

@@ -1,9 +1,10 @@
 """Converts between the results of tasks and the votes that `--verify` compares.
 
-Each run of a task becomes a vote for the hash of its result. Once a task is decided, the winning
-vote becomes a result for the scheduler again. The job's leader computes each hash itself, from the
-very bytes that it will deliver to the script. The peer that ran the tasks has signed its own hashes
-in a *receipt*, and those must match the leader's.
+Each run of a task becomes a vote for the hash of its result. Once the votes have decided which
+result is right, the winning vote is converted back into a result for the scheduler. The job's
+leader (the peer that runs the script) computes each hash itself, from the very bytes that it will
+deliver to the script. The peer that ran the tasks has signed its own hashes in a *receipt*, and
+those hashes must match the ones that the leader computes.
 
 The only I/O in this module is reading results that are stored in files.
 """
@@ -36,7 +37,7 @@ class Run(NamedTuple):
     """The serialized result, or the pickled exception if the task failed."""
     elapsed_us: int
     receipt: Signed | None = None
-    """The peer's signature on the hashes of the results that it sent together with this one."""
+    """The peer's signature on the hashes of this result and of all results sent with it."""
     failure: wire.Failed | None = None
 
 
@@ -71,7 +72,7 @@ def vote_of_failure(peer: PeerId, owner: bytes, failure: wire.Failed, exception:
 
 
 def explain(right: Vote, other: Vote) -> str:
-    """Return an innocent explanation for why two results differ, or "" if none is found.
+    """Return a harmless cause for the difference between two results, or "" if none is found.
 
     Results that are too large are not read. `differences.explain` examines all other results.
     """

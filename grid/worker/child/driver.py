@@ -61,9 +61,10 @@ def main(sock: socket.socket) -> int:
 def _attach(channel: Channel, setup: wire.Setup) -> Session:
     """Create the session, which sends the script's grid calls to the daemon.
 
-    If another machine takes the job over, it runs the script again (a replay), and reuses the
-    recorded results of calls with equal arguments. During a replay, the session therefore also
-    answers the daemon's requests to compare a call's arguments with the recorded ones.
+    If another machine takes the job over, it runs the script again (a replay). A call whose
+    arguments equal those of a recorded call then gets the recorded result. During a replay, the
+    session therefore also answers the daemon's requests to compare a call's arguments with the
+    recorded ones.
     """
     if not setup.replay:
         return current.attach(channel, setup)
@@ -94,8 +95,9 @@ def report(error: BaseException, setup: wire.Setup) -> int:
         trace = trace.tb_next
     sys.last_type, sys.last_value, sys.last_traceback = type(error), error, trace
     sys.excepthook(type(error), error.with_traceback(trace), trace)
-    # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT. This
-    # module has caught the exception, so it must do the same itself.
+    # After an uncaught KeyboardInterrupt, Python shuts down and then kills itself with SIGINT.
+    # Python won't do that here, because this module has caught the exception, so we take those
+    # steps ourselves.
     if isinstance(error, KeyboardInterrupt):
         threading._shutdown()  # type: ignore[attr-defined]
         atexit._run_exitfuncs()

@@ -1,9 +1,9 @@
 """Detects that peergrid was reinstalled or upgraded while this daemon was running.
 
 A job's processes import peergrid from disk, and import some modules only when a worker starts.
-After an upgrade, they may mix modules from two releases, or find the package's folder empty inside
-their sandbox. The resulting ImportError does not reveal its cause, so errors about starting a
-process append `replaced_note()`.
+After an upgrade, those processes may mix modules from two releases, or find the package's folder
+empty inside their sandbox. The resulting ImportError does not reveal its cause, so
+`replaced_note()` is appended to the error message when a process fails to start.
 """
 
 from __future__ import annotations

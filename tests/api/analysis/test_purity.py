@@ -1,5 +1,7 @@
-"""Which functions may look up what they don't name or open files, so that their tasks need both as
-they are at each call.
+"""Tests which functions `Captures` considers closed.
+
+A function is not closed if it may open files, or look up globals that its code doesn't name. Its
+tasks then need the script's globals and files as they are at each call.
 """
 
 from __future__ import annotations

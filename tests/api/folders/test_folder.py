@@ -1,6 +1,4 @@
-"""What tasks leave in their folder: how it is taken out, and what several tasks' changes make
-together.
-"""
+"""Tests how the files that tasks write are collected, and how several tasks' changes combine."""
 
 from __future__ import annotations
 
@@ -110,7 +108,7 @@ def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Fol
 def test_no_result_is_reported_while_its_files_are_being_taken(
     folder: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker's clock reports what is due; it may look at any time."""
+    """The worker's timer thread reports the results that are due, and may run at any time."""
     sent: list[bytes] = []
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
     prints = SimpleNamespace(flush=lambda: None, noted=True)
@@ -126,7 +124,8 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
     def take_slowly() -> list[Change]:
         found = take()
         clock.start()
-        clock.join(0.1)  # it waits, or has reported too early
+        # By now the timer thread is either blocked, or has wrongly reported the result.
+        clock.join(0.1)
         return found
 
     monkeypatch.setattr(folder, "take", take_slowly)
@@ -139,8 +138,8 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
 def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Threads get their results in another order each time; a successor finds their calls all the
-    same.
+    """Threads receive their results in a different order in each run. A peer that takes the job
+    over must still recognise their calls.
     """
     monkeypatch.setattr("grid.api.folders.layers._store", lambda layer: (repr(layer), 1))
     (tmp_path / "picture").mkdir()
@@ -185,7 +184,7 @@ def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does
     assert (tmp_path / "log").read_text() == "0123next"
     assert (tmp_path / "last").read_text() == "3"
     assert (tmp_path / "last").stat().st_mode & 0o777 == 0o600
-    # late: what the next call added stays behind it
+    # This change arrives late. The text that the next call appended must still come after it.
     arrivals.make([Change("log", WHOLE, 0o100644, b"anew,")], (0, 4))
     assert (tmp_path / "log").read_text() == "anew,next"
 

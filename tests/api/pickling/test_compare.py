@@ -1,4 +1,4 @@
-"""What is the same although its bytes differ, and what is not."""
+"""Tests which values count as equal although their pickles differ, and which values don't."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from grid.ipc import segment_format, wire
 
 @dataclasses.dataclass
 class Loose:
-    """Equal to whatever."""
+    """An object that claims to equal every other object."""
 
     value: int
 
@@ -175,7 +175,7 @@ def test_what_raises_or_is_too_long_is_different(monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], types.ModuleType]]:
-    """Run a script as `__main__`, a new one at each call."""
+    """Provide a function that runs a script as a fresh `__main__` module."""
 
     def run(source: str) -> types.ModuleType:
         module = types.ModuleType("__main__")
@@ -203,7 +203,7 @@ def outer(n):
 
 
 def test_state_of_a_class_counts(script: Callable[[str], types.ModuleType]) -> None:
-    """The driver's own class stays as it is: what the pickles say of it is compared."""
+    """The class's state is compared as the pickles record it. The live class is not changed."""
     module = script(FUNCTION)
     kind = module.Kind
     before = segment([kind()])
@@ -219,7 +219,7 @@ def test_state_of_a_class_counts(script: Callable[[str], types.ModuleType]) -> N
 def test_what_only_other_functions_use_may_tell_the_time(
     script: Callable[[str], types.ModuleType],
 ) -> None:
-    """A script that runs anew has started later: calls that can't see that are the same."""
+    """A restarted script has a later start time. Calls that can't read that time still match."""
     text = "f = lambda x: x\ndef looks(x):\n    return eval('started')\ndef elapsed():\n    return started\nstarted = {}\n"
 
     def name(started: int, function: str, more: str = "") -> bytes:

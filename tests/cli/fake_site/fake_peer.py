@@ -1,5 +1,7 @@
-"""A peer that only pretends: the real home, lock and control socket, with jobs that follow the plan
-in their script.
+"""A fake peer (the grid's daemon) for tests of the command line.
+
+It has a real data folder, lock and control socket, but runs no code. Instead, each job's script
+holds a plan that the peer acts out.
 
 A plan is a JSON list of steps: ["stdout", text], ["stderr", text], ["print", stage, index, text],
 ["progress", stages], ["note", text], ["argv"], ["options"], ["stdin"], ["hang"], ["drop"] (the
@@ -28,7 +30,7 @@ PEER, OTHER, GRID, OWNER = "aa" * 20, "bb" * 20, "cc" * 32, "dd" * 20
 
 @dataclass
 class Job:
-    """One pretended job."""
+    """One fake job."""
 
     id: str
     plan: list[list[Any]]
@@ -45,7 +47,7 @@ class Job:
 
 
 class FakePeer:
-    """The handlers."""
+    """The handlers for the requests on the control socket."""
 
     def __init__(
         self, options: JoinOptions, report: Callable[[dict[str, Any]], None], stop: trio.CancelScope

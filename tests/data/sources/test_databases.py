@@ -1,5 +1,7 @@
-"""A query over a database's table gives the rows that it gives over a copy of the whole table, and
-asks for less.
+"""Tests queries over database tables.
+
+A query must return the same rows as it would over a copy of the whole table, while fetching less
+data from the database.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Delta and Iceberg tables, written by their own libraries, are read as of any snapshot, or
-refused.
+"""Tests reading any snapshot of Delta and Iceberg tables, and rejecting unsupported tables.
+
+The tables are written by those formats' own libraries.
 """
 
 from __future__ import annotations

@@ -1,5 +1,6 @@
-"""Jobs run only where they may, survive all the same, and keep their `--env` values to those who
-run them.
+"""Tests that jobs run only on machines whose policy allows them, and still survive failures.
+
+A job's `--env` values must be readable only on the machines that run the job.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
-"""Real peers that take themselves for other releases are named in status, explain, doctor and the
-log.
+"""Tests how a grid reports machines that run a different release.
+
+Real peers pretend to run other releases. `grid status`, `grid explain`, `grid doctor` and the
+peer's log must name them.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ def pretend(peer: Peer, version: str, features: tuple[str, ...] = (), protocol: 
 
 
 def notes(peer: Peer) -> list[str]:
-    """Return what `grid doctor`, which must succeed, says of updates."""
+    """Run `grid doctor`, check that it succeeds, and return its notes about updates."""
     return [
         check["text"]
         for check in peer("doctor", "--json").json["checks"]

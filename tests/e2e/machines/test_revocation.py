@@ -1,4 +1,6 @@
-"""Throwing real machines out while jobs run, the ways back in, and where secrets must not be."""
+"""Tests revoking real machines while jobs run, rejoining afterwards, and that secrets don't
+leak.
+"""
 
 from __future__ import annotations
 

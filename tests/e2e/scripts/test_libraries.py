@@ -1,4 +1,6 @@
-"""What well-known libraries do to a process, each played by a few lines."""
+"""Tests the changes that well-known libraries make to a process. A few lines imitate each
+library.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +15,9 @@ pytestmark = [pytest.mark.real, pytest.mark.long]
 BOTH_WAYS = pytest.mark.parametrize(
     "start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"]
 )
-"""Workers inherit what is set before the first call. The rest is sent, as all is under `grid
-submit`.
+"""Runs a test with settings made before and after the first grid call. Workers inherit the settings
+that are made before that call. Later settings are sent to the workers, as all settings are under
+`grid submit`.
 """
 
 

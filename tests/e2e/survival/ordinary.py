@@ -1,7 +1,9 @@
-"""Scripts as people write them, for the scenarios in which their leader dies at half time.
+"""Typical user scripts, for tests in which the peer that runs the script dies halfway through.
 
-Each prints "half" when the first half of its tasks is done, and waits for a gate; each task keeps
-the diary. What a script prints after that is known, whatever ran where and in which order.
+Each script prints "half" when the first half of its tasks is done, and then waits at a gate until
+the test lets it continue. Each task records its start and its end, so that tests can see which
+tasks ran twice. The rest of a script's output does not depend on where or in which order its tasks
+ran.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ def noted(function):
 
 @dataclass(frozen=True)
 class Script:
-    """A script, its arguments, what it prints, and which tasks can't but run again."""
+    """A script, its arguments, its expected output, and the tasks that unavoidably run again."""
 
     text: str
     out: str

@@ -1,9 +1,11 @@
-"""Ordinary scripts go on where they were when their leader died: nothing that had ended runs again,
-nothing shown changes.
+"""Tests that ordinary scripts continue after their leader (the peer that runs them) dies.
 
-A few scripts run at once, submitted from one peer that does no task and dies when each is at half
-time: it has shown "half", and waits for a gate that only opens after the death. So what must not
-run again is exactly known: all that had ended.
+No finished task may run again, and no output that was already shown may change.
+
+A few scripts run at once. They are submitted from one peer that runs no tasks itself. That peer is
+killed when every script is halfway through, which means that it has printed "half" and is waiting
+at a gate. The gate opens only after the peer's death, so the test knows exactly which tasks had
+finished.
 """
 
 from __future__ import annotations
@@ -27,34 +29,35 @@ from tests.e2e.survival.ordinary import DIVERGENT, HALF, ORDINARY
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 TOLD = "grid: "
-"""How a line of the grid's own begins among the driver's stderr."""
+"""The prefix of the lines that the grid itself writes to the script's stderr."""
 ALL = ORDINARY | DIVERGENT
 TOGETHER = 4
-"""Scripts that run at once: all of them would keep a small machine from getting any to half
-time.
+"""The number of scripts that run at once. If all scripts ran together, a small machine would be too
+slow to get any of them halfway.
 """
 
 
 @dataclass
 class Ended:
-    """What became of a script whose leader died at half time."""
+    """The outcome of a script whose leader died halfway through."""
 
     job: Watched
     released: str = ""
     done: Done = field(default_factory=lambda: Done(-1, "", "it never ended"))
     stderr: str = ""
     files: dict[str, str] = field(default_factory=dict)
-    shown: dict[str, Any] = field(default_factory=dict)  # by a peer that outlived the leader
+    # The output of `grid show` on a peer that outlived the leader.
+    shown: dict[str, Any] = field(default_factory=dict)
 
     @property
     def told(self) -> list[str]:
-        """What the grid said of its replay."""
+        """The grid's own messages about running the script again."""
         return [line for line in self.stderr.splitlines() if line.startswith(TOLD)]
 
 
 class Halves(dict[str, Ended]):
-    """What became of each script; those that run together do so when the first of them is asked
-    for.
+    """The outcome of each script. A group of scripts is run when one of its outcomes is first
+    needed.
     """
 
     def __init__(self, folders: pytest.TempPathFactory) -> None:
@@ -69,12 +72,12 @@ class Halves(dict[str, Ended]):
 
 @pytest.fixture(scope="module")
 def ended(tmp_path_factory: pytest.TempPathFactory) -> Halves:
-    """Each script, from its submission to its end."""
+    """Provide the outcome of each script, which is run on demand."""
     return Halves(tmp_path_factory)
 
 
 def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
-    """Run these scripts at once, through the death of their leader."""
+    """Run these scripts at once, kill their leader halfway, and return their outcomes."""
     gate = Gate(root / "gate")
     with Grid(root) as grid, ThreadPoolExecutor(4) as pool:
         submitter = grid.home().start("--no-work")
@@ -98,7 +101,8 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
             )
 
         jobs = dict(zip(names, pool.map(send, names), strict=True))
-        with contextlib.suppress(AssertionError):  # those that are not there fail their own tests
+        # A script that doesn't get halfway fails only its own test.
+        with contextlib.suppress(AssertionError):
             until(
                 lambda: all(at_half(each, others[0]) for each in jobs.values()),
                 "all scripts are at half time",
@@ -131,7 +135,7 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
 
 
 def at_half(each: Ended, witness: Peer) -> bool:
-    """It has shown that it waits, and all tasks that it declared are settled."""
+    """Return whether the script has printed "half" and all its tasks so far have ended."""
     each.released = each.job.stdout(witness)
     stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
     return each.released.endswith("half\n") and all(

@@ -1,5 +1,7 @@
-"""Whoever follows a job sees all it writes, once and in order, whoever leads it; and hears of a
-change in a line or two.
+"""Tests what a user sees while following a job whose leader (the peer that runs it) changes.
+
+The user must see all of the job's output once and in order. A change of leader must be reported in
+only a line or two.
 """
 
 from __future__ import annotations
@@ -17,22 +19,24 @@ pytestmark = pytest.mark.real
 COUNT = 120
 OUT = printed(COUNT)
 USUAL = re.compile(r"job [0-9a-f]{64}|(\d+ )?\w+ +(\d+ tasks +in |[█░]).*")
-"""What an attached submit says of a job that nothing happens to. A slow stage gets a line of its
-own.
+"""Matches the lines that `grid submit` prints for a job that runs without incident. A slow stage
+(such as one `grid.map`) gets a progress line of its own.
 """
 LINES_MAX = 3
-"""Where the job went, that it ended, and how to get its output."""
+"""The most extra lines on stderr. They say where the job moved, that it ended, and how to get its
+output.
+"""
 AT = 10
 SUM = sum(i * i for i in range(AT))
 
 
 def heard(done: Done) -> list[str]:
-    """What is on stderr because something happened."""
+    """Return the lines on stderr that a job without incident would not have produced."""
     return [line for line in done.err.splitlines() if not USUAL.fullmatch(line)]
 
 
 def quiet(done: Done, out: str) -> None:
-    """It ended well with this output, and said next to nothing else."""
+    """Check that the command succeeded with the output `out`, and printed little else."""
     assert (done.status, done.out) == (0, out), done.err
     assert len(heard(done)) <= LINES_MAX, done.err
 
@@ -76,7 +80,7 @@ def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: 
 
 @pytest.mark.long
 def test_what_was_shown_before_a_death_is_shown_after_it(grid: Grid) -> None:
-    """From its first byte, by a peer that came when the first leader was dead."""
+    """Even a peer that joined after the first leader died shows the output from its first byte."""
     peers = grow(grid, 3)
     job = submit(peers[0], peers, steady(COUNT))
     job.goes_on(2)

@@ -1,5 +1,7 @@
-"""A group driven by hand: nothing is delivered, no time passes unless a test says so. Says what
-happens in lines.
+"""A Raft group that tests control step by step.
+
+No message is delivered and no time passes unless the test asks for it. The cluster records each
+event as a line of text.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from tests.replication.raft.world import node
 
 
 def number(id_: NodeId) -> str:
-    """n1, or n1.2 for a later incarnation."""
+    """Return a member's label, such as "n1", or "n1.2" for a later incarnation of that member."""
     return id_.peer.decode() + (f".{id_.incarnation}" if id_.incarnation else "")
 
 
@@ -51,7 +53,7 @@ class Packet:
 
 @dataclass
 class Box:
-    """A member: its process, its disk, what it applied."""
+    """One member, with its Raft state machine, its disk, and the entries that it has applied."""
 
     raft: Raft | None
     disk: Durable = field(default_factory=Durable)
@@ -60,10 +62,15 @@ class Box:
 
 
 class Cluster:
-    """Members by node id. `wire`: messages on their way, oldest first. `lines`: what happened."""
+    """The members of the group, by node id.
+
+    `wire` holds the messages in transit, oldest first. `lines` is the transcript of all events.
+    """
 
     rules = True
-    """Whether the checker looks for breaches of rules as well as for the harm they do."""
+    """True if the checker also checks each decision against Raft's rules, besides checking the
+    outcome.
+    """
 
     def __init__(self, kind: type[Raft] = Raft, check: bool = True) -> None:
         self.kind = kind
@@ -90,7 +97,7 @@ class Cluster:
         return self
 
     def add(self, id_: NodeId, *records: Record) -> Raft:
-        """A member with this journal."""
+        """Add a member whose journal holds `records`."""
         box = self.boxes[id_] = Box(None)
         for record in records:
             box.disk.apply(record)
@@ -106,8 +113,8 @@ class Cluster:
         terms: Iterable[int],
         vote: NodeId | None = None,
     ) -> Raft:
-        """A member in `term` whose log's entries are of these terms: the first one is the founding
-        snapshot's.
+        """Add a member that is in `term`, and whose log entries have the given terms. The first of
+        those is the term of the group's initial snapshot.
         """
         first, *rest = terms
         entries = tuple(Entry(i, t, Kind.DATA, b"%d/%d" % (i, t)) for i, t in enumerate(rest, 2))
@@ -171,12 +178,14 @@ class Cluster:
         return self.handle(node(n), fx.Tick())
 
     def campaign(self, n: int) -> list[fx.Effect]:
-        """n's election timeout passes, nobody else notices the time."""
+        """Let member `n`'s election timeout expire, without advancing time for the other
+        members.
+        """
         self.now_s = max(self.now_s, self[n].election_due_s)
         return self.tick(n)
 
     def advance(self, seconds: float) -> None:
-        """Time passes in heartbeats, ticks and messages are delivered."""
+        """Advance time one heartbeat at a time, and deliver the timer ticks and messages."""
         end_s = self.now_s + seconds
         while self.now_s < end_s - 1e-9:
             self.now_s = min(end_s, self.now_s + 0.1)
@@ -194,7 +203,7 @@ class Cluster:
         return self.handle(node(n), fx.Change(config_of(voters, learners)))
 
     def receive(self, n: int, sender: int, message: RaftMessage) -> list[fx.Effect]:
-        """A message made by the test."""
+        """Deliver a message that the test has built to member `n`."""
         return self.handle(node(n), fx.Receive(node(sender), node(n), message))
 
     # ---- the wire ----
@@ -202,8 +211,9 @@ class Cluster:
     def deliver(
         self, wanted: Callable[[Packet], bool] = lambda packet: True, keep: bool = False
     ) -> int:
-        """Deliver the messages that are wanted and on the wire now; what they cause stays. Returns
-        how many there were.
+        """Deliver the selected messages that are in transit, and return their number.
+
+        Any messages that are sent in response stay in transit.
         """
         chosen = [packet for packet in self.wire if wanted(packet)]
         if not keep:
@@ -230,7 +240,7 @@ class Cluster:
         self.wire = [packet for packet in self.wire if not wanted(packet)]
 
     def isolate(self, *members: int) -> None:
-        """Cut these off from all others, not from each other."""
+        """Cut these members off from the rest of the group, but not from each other."""
         side = {node(n) for n in members}
         for other in self.boxes:
             for id_ in side:
@@ -238,19 +248,19 @@ class Cluster:
                     self.blocked |= {(id_, other), (other, id_)}
 
     def elect(self, n: int, *among: int) -> None:
-        """n stands and wins, heard by `among` (all) only."""
+        """Make member `n` win an election. If `among` is given, only those members take part."""
         self.campaign(n)
         self.stabilize(*among)
         assert self[n].role is Role.LEADER, self[n]
 
     def terms(self, n: int) -> list[int]:
-        """Of n's log from index 1."""
+        """Return the terms of the entries in member `n`'s log, starting at index 1."""
         log = self[n].log
         return [log.term_at(index) or 0 for index in range(1, log.last_index + 1)]
 
 
 def said(effect: fx.Effect) -> str:
-    """What an effect looks like in a transcript; messages are shown when they arrive."""
+    """Return an effect's line in the transcript. Messages get their line only when they arrive."""
     match effect:
         case fx.Persist():
             return f"{effect.point}: " + ", ".join(map(recorded, effect.records))
@@ -277,7 +287,7 @@ def names(ids: Iterable[NodeId]) -> str:
 
 
 def brief(entry: Entry) -> str:
-    """index/term and what it is."""
+    """Return an entry's index, term and content in short form."""
     match entry.kind:
         case Kind.NOOP:
             what = "noop"

@@ -1,4 +1,7 @@
-"""Sections 3.10 and 6.2: resigning, and stepping down when no majority is heard."""
+"""Tests that a Raft leader can resign, and that it steps down when it loses its majority.
+
+Section numbers (3.10 and 6.2) refer to Diego Ongaro's dissertation on Raft.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,7 @@ def test_dead_voter_is_not_told_to_stand() -> None:
 
 
 def test_next_timeout_decides_if_nobody_stands_now() -> None:
-    """The message is lost; whoever leads then has all that was committed."""
+    """The TimeoutNow message is lost. The next leader must still have all committed entries."""
     cluster = led()
     cluster.propose(1, b"x")
     cluster.stabilize()
@@ -107,8 +110,8 @@ def test_leader_with_a_majority_stays() -> None:
 
 
 def test_one_way_cut_does_not_block_an_election() -> None:
-    """n1's heartbeats arrive, the answers don't: it must fall silent, or nobody else would ever
-    stand.
+    """The leader's heartbeats arrive, but the answers don't. The leader must stop sending, because
+    otherwise no other member would ever start an election.
     """
     cluster = led()
     cluster.blocked |= {(node(2), node(1)), (node(3), node(1))}
@@ -118,8 +121,8 @@ def test_one_way_cut_does_not_block_an_election() -> None:
 
 
 def test_sleeper_acts_on_nothing_when_it_wakes() -> None:
-    """A process stopped for a minute steps down before it does anything else, whatever wakes it: no
-    timer needs to fire.
+    """A leader that was suspended for a minute steps down before it does anything else. It does so
+    on any event, without waiting for a timer.
     """
     for event in (
         fx.Propose((b"x",)),
@@ -134,8 +137,8 @@ def test_sleeper_acts_on_nothing_when_it_wakes() -> None:
 
 
 def test_lease_counts_from_when_the_question_left() -> None:
-    """An answer that took long proves little: quorum_until_s is an election timeout after the
-    answered message was sent.
+    """A slow answer says little about the present. `quorum_until_s` therefore counts the election
+    timeout from the time when the answered message was sent.
     """
     cluster = led()
     cluster.now_s = 0.2
@@ -144,7 +147,8 @@ def test_lease_counts_from_when_the_question_left() -> None:
     cluster.stabilize()
     assert cluster[1].quorum_until_s() == 0.2 + 2.0
     assert cluster[2].quorum_until_s() == -math.inf
-    cluster.receive(1, 2, AppendReply(1, True, 2, sent_us=10**15))  # nobody answers from the future
+    # An answer with a sending time in the future must not extend the lease.
+    cluster.receive(1, 2, AppendReply(1, True, 2, sent_us=10**15))
     assert cluster[1].quorum_until_s() == 1.0 + 2.0
 
 

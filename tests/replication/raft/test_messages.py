@@ -1,4 +1,7 @@
-"""What is received is checked in every field and between fields, before the core sees it."""
+"""Tests that received Raft messages are validated before the Raft state machine sees them.
+
+The validation covers each field, and the consistency between fields.
+"""
 
 from __future__ import annotations
 
@@ -113,8 +116,8 @@ def test_noise_raises_codec_errors_only(data: bytes) -> None:
     st.one_of(st.integers(), st.none(), st.binary(), st.lists(st.integers())),
 )
 def test_message_with_one_field_replaced(message: RaftMessage, place: int, value: object) -> None:
-    """Either it is refused, or it is a message that keeps the rules (and so encodes and decodes
-    again).
+    """The altered message is either rejected, or is valid and survives another encoding and
+    decoding.
     """
     fields = list(msgspec.msgpack.decode(encode(message)))
     fields[place % len(fields)] = value
@@ -126,7 +129,7 @@ def test_message_with_one_field_replaced(message: RaftMessage, place: int, value
 
 
 def test_fits_one_message_of_the_transport() -> None:
-    """The largest of each kind stays below 1 MiB."""
+    """The largest message of each kind stays below 1 MiB."""
     entries = tuple(Entry(i, 1, Kind.DATA, b"") for i in range(2, limits.APPEND_ENTRIES_MAX + 2))
     assert len(encode(AppendEntries(1, 1, 1, 1, entries))) < 1 << 20
     assert len(encode(GOOD[5])) < 1 << 20

@@ -1,4 +1,6 @@
-"""No replica reads past an event that it doesn't know, or past the need of a feature that it
+"""Tests that a replica stops reading a job's log at an event that it can't handle.
+
+Such an event either has an unknown type, or says that the job needs a feature that the replica
 lacks.
 """
 

@@ -1,8 +1,11 @@
-"""One leader after the other dies while helpers work, in virtual time: nothing is lost, nothing
-told wrong, little run twice.
+"""Tests a job whose leaders die one after another while other peers (helpers) run its tasks.
 
-Real leaders, outreaches, recorders, replays and remotes; workers, post and the log's commits are
-stand-ins. What a dead leader had proposed and not committed is gone, its own workers' bundles too.
+The leader is the peer that runs the script. No result may be lost or delivered wrongly, and few
+tasks may run twice.
+
+The tests run in virtual time, with the real code for leading, helping, recording and replaying. The
+workers, the network and the log's commits are fakes. When a leader dies, its uncommitted events are
+lost, and so are the tasks that its own workers were running.
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ from tests.scheduler.test_scheduler import Driver
 
 TASKS = 800
 COMMIT_S = 0.03
-"""From a leader's word to an event on a majority's disks."""
+"""The time from a leader's proposal of an event until a majority has stored the event."""
 ELECTION_S = 1.0
 ONE, TWO = (Identity(seed * 32) for seed in (b"1", b"2"))
 PEERS = (LEADER, THIEF, OTHER, ONE, TWO)
@@ -109,7 +112,7 @@ class Processes(FakeProcesses):
 
 
 class Log:
-    """The leader's end of the log: what it says is an event a little later, if it lives."""
+    """A fake log. It commits each proposed event after a delay, if the leader is still alive."""
 
     def __init__(self, world: World, nursery: trio.Nursery) -> None:
         self.job_state = world.job_state
@@ -147,7 +150,7 @@ class Post(FakeQueue):
 
 
 class Leadership:
-    """One peer's epoch."""
+    """One peer's term as the job's leader."""
 
     def __init__(self, world: World, nursery: trio.Nursery, identity: Identity, epoch: int) -> None:
         self.identity, self.epoch = identity, epoch
@@ -183,7 +186,7 @@ class Leadership:
         nursery.start_soon(self.helpers.run)
 
     async def drive(self, pages: list[tuple[int, ...]], pause_s: float, ordered: bool) -> None:
-        """The script: the same calls each time, at its own speed."""
+        """Act as the script, which makes the same calls in every run but at a varying speed."""
         self.producer.handle(wire.Define(0, "f"), FUNCTION)
         self.producer.handle(wire.Stage(0, 0, "f", ordered, wire.Options()), b"")
         at = 0
@@ -276,7 +279,7 @@ class World:
     # ---- peers ----
 
     async def help(self, identity: Identity, slots: int) -> None:
-        """A helper, until it is killed or leads."""
+        """Run a helper until it is killed or becomes the leader."""
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
                 self.scopes[identity.id] = scope
@@ -314,13 +317,13 @@ class World:
                 continue
 
     async def tell(self, helper: Helper, lead: Leadership) -> None:
-        """The news reach a helper."""
+        """Notify a helper of the current leader."""
         await trio.sleep(self.rng.choice([0.001, 0.1, 0.35]))
         if self.peers.get(helper.id) is helper:
             helper.remote.follow(lead.identity.id, b"", lead.epoch)
 
     async def reign(self, identity: Identity, epoch: int, for_s: float) -> bool:
-        """One leadership; True when the stage is complete."""
+        """Run one leader's term, and return True if all tasks have finished."""
         offers = []
         helper = self.peers.get(identity.id)
         if helper is not None:  # as `Helping.hand_over` does it
@@ -342,7 +345,8 @@ class World:
                 while not lead.complete:
                     await lead.scheduler.progress.park()
                 scope.deadline = float("inf")
-                await trio.sleep(4 * limits.RESEND_S)  # the last words arrive
+                # Give the last messages time to arrive.
+                await trio.sleep(4 * limits.RESEND_S)
                 nursery.cancel_scope.cancel()
         complete = lead.complete
         lead.scheduler.runner.closed = True
@@ -372,8 +376,9 @@ class World:
 
 
 def check(lead: Leadership) -> None:
-    """What this driver was told is right, and was told once."""
-    values = lead.driver.values()  # raises on what came twice
+    """Check that this leader's script received only correct results, and each only once."""
+    # This raises an error if a result was delivered twice.
+    values = lead.driver.values()
     assert all(value == index * 10 for index, value in values.items())
 
 
@@ -403,7 +408,7 @@ async def test_no_result_is_lost_when_leaders_and_helpers_die(
 
 
 async def succession(world: World) -> int:
-    """Leaders one after the other until the job is done. Returns how many died."""
+    """Start one leader after another until the job is done, and return how many died."""
     world.last_lead = cast(Any, type("Before", (), {"epoch": 1, "identity": PEERS[0]}))
     for number, identity in enumerate(PEERS[1:]):
         world.nursery.start_soon(world.help, identity, 1 + number % 2)

@@ -1,4 +1,7 @@
-"""What a replay writes again is not shown again; what was shown never changes."""
+"""Tests the output of a replay, which is a second run of a script after a failure.
+
+Repeated output must not be shown twice, and output that was already shown must never change.
+"""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,7 +10,7 @@ from grid.scheduler.replay.output import ReplayedOutput
 
 
 def replay(shown: bytes, written: list[bytes], known: bytes | None = None) -> tuple[bytes, bool]:
-    """All that is shown in the end, and whether the replay differed."""
+    """Return all output that the user sees, and whether the replay's output differed."""
     here = shown if known is None else known
     stream = ReplayedOutput(len(shown), lambda at, size: here[at : at + size])
     new = b"".join(stream.feed(part) for part in written)

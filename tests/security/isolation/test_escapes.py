@@ -1,5 +1,7 @@
-"""A hostile job against a real peer, as its driver and as tasks, under root and under an ordinary
-user.
+"""Runs hostile jobs against a real peer, to test that the sandbox contains them.
+
+The hostile code runs both in the job's script and in its tasks. The peer runs both as root and as
+an ordinary user.
 """
 
 from __future__ import annotations
@@ -96,7 +98,8 @@ class Victim(Peer):
     def _command(
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:
-        if log is None and self._user == os.getuid():  # a command starts faster as it is
+        # A command starts faster if it doesn't have to switch to another user.
+        if log is None and self._user == os.getuid():
             return super()._command(command, stdin, log, **environment)
         return super()._command(
             [*([] if log else self.as_user), *command], stdin, log, **self._variables | environment

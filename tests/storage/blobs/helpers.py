@@ -1,4 +1,4 @@
-"""Shared by the blob tests."""
+"""Helpers that the tests of the blob store share."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from grid.storage.blobs.store import BlobStore
 
 GIB = 1 << 30
 BIG = SMALL_BYTES_MAX + 1
-"""The smallest size that gets a file at once."""
+"""The smallest size at which a blob is written straight to a file of its own."""
 
 
 def bytes_of(size: int, seed: int = 0) -> bytes:

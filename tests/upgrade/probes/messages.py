@@ -56,7 +56,9 @@ def name_of(class_: type) -> str:
 
 
 def is_message(value: Any) -> bool:
-    """Everything that travels is encoded as an array. A class without fields or tag is a base."""
+    """Return whether `value` is a message type. All messages are encoded as arrays. A class without
+    fields or a tag is only a base class.
+    """
     if not (isinstance(value, type) and issubclass(value, msgspec.Struct)):
         return False
     return value.__struct_config__.array_like and bool(
@@ -88,8 +90,9 @@ def unions() -> dict[str, Any]:
 
 
 def describe(kind: Any, choices: list[Any]) -> str:
-    """Return a type in short, with its limits. The values that may grow in number go to
-    `choices`.
+    """Return a short description of a type and its limits.
+
+    Sets of allowed values, which later releases may extend, are appended to `choices` instead.
     """
     match kind:
         case kinds.StructType() | kinds.NamedTupleType() | kinds.DataclassType():
@@ -121,7 +124,10 @@ def describe(kind: Any, choices: list[Any]) -> str:
 
 
 def sample(kind: Any, numbers: Iterator[int], depth: int = 0) -> Any:
-    """Return a value of this type. Deep arrays are empty: their items have samples of their own."""
+    """Return a sample value of this type.
+
+    Deeply nested arrays are left empty, because their item types get samples of their own.
+    """
 
     def of(inner: Any) -> Any:
         return sample(inner, numbers, depth + isinstance(kind, kinds.StructType))
@@ -193,8 +199,8 @@ def samples() -> Facts:
 
 
 def signed() -> Facts:
-    """Yield really signed values. The keys are fixed and Ed25519 is deterministic, so the bytes
-    are.
+    """Yield values with real signatures. The keys are fixed and Ed25519 is deterministic, so the
+    bytes are the same in every run.
     """
     root, founder, joiner = (Identity.from_seed(bytes([number]) * 32) for number in (1, 2, 3))
     member = Membership.found(founder, root, NOW_S)

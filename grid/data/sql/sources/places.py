@@ -2,7 +2,7 @@
 
 A place can name plain files, a table of PostgreSQL or SQLite, or a lake table (Delta or Iceberg).
 The command line and `grid.sql` both use this module, to decide how to read a table and which
-packages that needs.
+packages are needed to read it.
 
 A URL with a password is rejected, and no error message here repeats the password.
 """

@@ -1,14 +1,14 @@
 """Writes the SELECT statements that fetch from a database only the data that a query needs.
 
-A task plans the query with DataFusion, and translates the columns and filters of each scan of a
-database's table into that database's SQL. For example, `SELECT name FROM t WHERE age > 30 AND
-lower(city) = 'oslo'` fetches three columns, with the condition `age > 30`.
+A task plans the query with DataFusion. Wherever the plan scans a database table, the task
+translates the scan's columns and filters into that database's SQL. For example, `SELECT name FROM t
+WHERE age > 30 AND lower(city) = 'oslo'` fetches three columns, with the condition `age > 30`.
 
 The query applies all its filters again afterwards. A statement may therefore return too many rows,
 but it must never return too few. Functions, arithmetic and casts differ between engines, so we pass
-on only simple tests of a column, such as comparisons with constants. This is also why we don't use
-DataFusion's own SQL generator. Strings and floats need extra care, because collations and rounding
-differ too.
+on only simple tests of a column, such as comparisons with constants. Those differences are also why
+we don't use DataFusion's own SQL generator. Strings and floats need extra care, because collations
+and rounding differ too.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _all(conditions: list[str]) -> str:
 
 
 def _any(conditions: list[str]) -> str:
-    """Join conditions with OR. An empty condition is always true, and so makes the result empty."""
+    """Join conditions with OR. If one is empty (always true), the result is empty too."""
     conditions = list(dict.fromkeys(conditions))
     if not all(conditions):
         return ""
@@ -107,9 +107,10 @@ class _StatementWriter:
     has_clock: bool
     """True if the query uses `now()` or a similar function.
 
-    Any constant in the plan may then have been computed from the current time, and will have a
-    later value when the query runs. A lower bound on a date or timestamp then only fetches extra
-    rows, so it is the only comparison that remains safe to pass on.
+    Any constant in the plan may then have been computed from the current time. The query runs after
+    it was planned, so such a constant will be later by then. A test such as `day >= constant` stays
+    safe, because the earlier constant only fetches extra rows. A lower bound on a date or timestamp
+    is therefore the only comparison that is passed on.
     """
 
     def statement(self, scans: list[Any]) -> Statement:

@@ -1,5 +1,6 @@
-"""Scripts whose course depends on which result comes first: with recorded results in the recorded
-order they repeat it.
+"""Tests restarting scripts whose behaviour depends on which result arrives first.
+
+The restarted script gets the recorded results in the recorded order, so it must behave as before.
 """
 
 from __future__ import annotations
