@@ -1,10 +1,10 @@
-"""Measure the transport between two processes on loopback: blob throughput, round trip, messages a
-second.
+"""Measures the transport between two processes on loopback.
 
     python benchmarks/transport.py [--megabytes 512]
 
-The same host's plain TCP (one process pair, trio, 1 MiB writes) is printed next to it, as ratios
-travel better than figures.
+It reports the throughput for blobs (stored files), the round-trip time, and the messages per
+second. Figures for plain TCP on the same host (two processes, trio, 1 MiB writes) are printed too,
+because ratios are easier to compare between machines than absolute figures.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ LOOPBACK = ("127.0.0.1", 0)
 
 
 class Server:
-    """Answers requests with their own bytes, counts messages, serves one endless blob."""
+    """A handler that echoes requests, counts messages, and serves one endless blob."""
 
     def __init__(self) -> None:
         self.mesh: Mesh
@@ -79,7 +79,10 @@ def serve(connection: Connection, membership: tuple[bytes, bytes, Chain]) -> Non
 
 
 async def plain(stream: trio.SocketStream) -> None:
-    """b"r": echo 256 bytes at a time; b"b": send 1 MiB blocks until the other end closes."""
+    """Serve a plain TCP connection in the mode that the client's first byte selects.
+
+    For b"r", echo 256 bytes at a time. For b"b", send 1 MiB blocks until the client disconnects.
+    """
     mode = await stream.receive_some(1)
     block = bytes(CHUNK)
     try:
@@ -105,7 +108,8 @@ async def blob_rate(mesh: Mesh, peer: PeerId, megabytes: int) -> float:
             await mesh.read_blob(peer, b"b" * 32, at, 1 << 20)
 
     async with trio.open_nursery() as nursery:
-        for _ in range(4):  # as a transfer does
+        # Keep four reads in flight, like a real transfer.
+        for _ in range(4):
             nursery.start_soon(read)
     return (megabytes << 20) / 1e6 / (time.perf_counter() - start)
 
@@ -168,7 +172,8 @@ async def request_rate(mesh: Mesh, peer: PeerId, count: int, at_once: int) -> fl
 
 
 async def measure(mesh: Mesh, peer: PeerId, echo: tuple[str, int], megabytes: int) -> None:
-    # interleaved, best and median of three, as the machine may be shared
+    # Other programs may load the machine, so alternate between the two transports three times, and
+    # report the median and the best run.
     blobs, plains = [], []
     for _ in range(3):
         plains.append(await plain_rate(echo, megabytes))

@@ -66,7 +66,7 @@ class Follower:
                 except ConnectionLost:
                     events = self._reconnect()
         except (KeyboardInterrupt, StdoutClosed):
-            # Users often press Ctrl-C twice, and the second one must not suppress the message.
+            # A second Ctrl-C must not suppress the message about what happens to the job.
             with handled(signal.SIG_IGN):
                 self._progress.close()
                 self._leave()

@@ -56,7 +56,7 @@ ASK_AGAIN_S: Final = 600.0
 PREFIX_MIN: Final = 24
 """A scan of a larger network covers only the /24 that contains this machine's address."""
 PORTS_MAX: Final = 2
-"""The number of ports that a scan tries. It picks the ports that most known peers used."""
+"""The number of ports that a scan tries. It picks the most common ports of known peers."""
 log = logging.getLogger(__name__)
 
 
@@ -102,9 +102,7 @@ class Discovery:
                             await trio.to_thread.run_sync(zeroconf.close)
 
     def _own_addresses(self) -> list[IPv4Interface]:
-        """Return the non-loopback IPv4 addresses on which this peer listens, with their
-        networks.
-        """
+        """Return the non-loopback IPv4 addresses (with netmasks) on which this peer listens."""
         import ifaddr
 
         ips = [ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]

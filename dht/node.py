@@ -76,10 +76,13 @@ class _Published:
 class Node:
     """One peer's DHT node.
 
-    `rng` generates address tokens and message ids, so outside tests it must be
-    `random.SystemRandom()`, the default. `clock` returns the Unix time in seconds. `info` returns
-    up to 1 KiB that describe this peer, which other peers get from `ask_info`. `state_path` is the
-    file in which contacts are saved across restarts.
+    `rng` generates message ids, and the tokens that other peers must send back to prove their
+    addresses. An attacker must not be able to guess these values, so outside tests `rng` must be
+    `random.SystemRandom()`, the default.
+
+    `clock` returns the Unix time in seconds. `info` returns a description of this peer (at most 1
+    KiB), which other peers request with `ask_info`. `state_path` is the file in which contacts are
+    saved across restarts.
     """
 
     def __init__(
@@ -98,7 +101,7 @@ class Node:
         self.membership = membership
         self.ready = trio.Event()
         self.known: list[Address] = []
-        """The bootstrap addresses and the saved contacts' addresses with which `run` started."""
+        """The addresses that `run` tried at startup: bootstrap addresses and saved contacts."""
         self.polite = True
         """If true, `run` notifies the nearest contacts when it ends."""
         self._network = network
@@ -192,14 +195,12 @@ class Node:
 
     @property
     def counters(self) -> Counter[str]:
-        """The counts of datagrams received, sent and dropped (by reason), for diagnosis and
-        tests.
-        """
+        """The numbers of datagrams received, sent and dropped (by reason), for diagnosis."""
         return self._protocol.rpc.counters
 
     @property
     def versions_seen(self) -> Counter[int]:
-        """The number of datagrams received for each other protocol version."""
+        """The number of received datagrams per protocol version, excluding our own version."""
         return self._protocol.rpc.versions_seen
 
     # ---- finding peers ----
@@ -324,7 +325,7 @@ class Node:
             self._storage.remove(published.record)
 
     async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
-        """Return the newest record per issuer and kind under `key`, from the nearest peers."""
+        """Ask the peers nearest to `key`, and return each issuer's newest record of each kind."""
         protocol = self._protocol
         crawls: list[ValueCrawl] = []
 
@@ -365,8 +366,9 @@ class Node:
         )
 
     async def _store(self, record: Record) -> int:
-        """Store `record` at each place of its key, and retry once where no peer acknowledges it.
+        """Store `record` near its key and, in a large grid, also near the key's complement.
 
+        If no peer at one of these places acknowledges the record, that place is tried once more.
         Return the number of acknowledgements at the place that had the most.
         """
         counts = []

@@ -13,7 +13,7 @@ SQL.
     # A log file, too, and a search:
     grid submit --file dpkg.log examples/index.py --logs dpkg.log --find "python3 install"
 
-The index says how often each word stands in each file. It is Parquet, sorted by word, and stays on
+The index says how often each word occurs in each file. It is Parquet, sorted by word, and stays on
 the peers that made it: only the reports come to the script.
 """
 
@@ -38,8 +38,9 @@ SHARDS = 4
 
 
 def scan(documents):
-    """The mapper: stores the postings of some files in one file, and returns a part of it for each
-    shard.
+    """The map step. Count the words of `documents`, and store the counts in one file.
+
+    Return one part of that file for each shard (partition) of the index.
     """
     shards = [[] for _ in range(SHARDS)]
     for kind, file in documents:
@@ -55,7 +56,7 @@ def scan(documents):
 
 
 def invert(parts):
-    """The reducer: stores one shard of the index."""
+    """The reduce step. Combine the `parts` of one shard, and store that shard of the index."""
     postings = sorted(posting for part in parts for posting in pickle.loads(part.read_bytes()))
     path = grid.scratch("index.parquet")
     pq.write_table(

@@ -14,7 +14,7 @@ MONEY, ROUNDS_MAX = 20, 5000
 
 
 def play(seed):
-    """Rounds until the money is gone."""
+    """Return the number of rounds that the gambler plays, which is at most `ROUNDS_MAX`."""
     generator = random.Random(seed)
     money = MONEY
     for played in range(ROUNDS_MAX):

@@ -1,4 +1,4 @@
-"""What all parts of a run share: seed, folder, network, what is written down about it."""
+"""The state that all parts of a simulation run share: its seed, folder, network and report."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from simulations.doubles.network import MemoryNetwork
 from simulations.trace import Trace
 
 STEP_S = 0.5
-"""How often `until` looks."""
+"""The interval at which `Setting.until` checks its condition."""
 
 
 @dataclass
 class Meter:
-    """Messages between peers, by host; a request counts at both ends, its answer too."""
+    """Counts the messages between peers, by host. Requests and answers count at both ends."""
 
     sent: Counter[str] = field(default_factory=Counter)
     received: Counter[str] = field(default_factory=Counter)
     kinds: Counter[str] = field(default_factory=Counter)
 
     def reset(self) -> None:
-        """Begin anew."""
+        """Set all counts to zero."""
         for counter in (self.sent, self.received, self.kinds):
             counter.clear()
 
     def add(self, by: str, to: str, kind: str, answered: bool) -> None:
-        """One message."""
+        """Count one message from the host `by` to the host `to`."""
         self.sent[by] += 1
         self.received[to] += 1
         self.kinds[kind] += 1
@@ -46,7 +46,7 @@ class Meter:
 
 
 class Setting:
-    """One run's. Machines and checkers are given it."""
+    """The shared state of one simulation run. Each simulated machine and checker receives it."""
 
     def __init__(
         self,
@@ -70,11 +70,13 @@ class Setting:
         self.healed = False
         self.points: dict[str, int] = {}
         self.dies_at: Callable[[Any, str], bool] = lambda host, point: False
-        """Asked at each named point of the ledger; True: it has crashed the host."""
+        """A hook that is called at each named crash point. It returns True if it has crashed the
+        host.
+        """
         self.nursery: trio.Nursery
 
     def violation(self, text: str, error: BaseException | None = None) -> None:
-        """Something that must not be."""
+        """Record that an invariant was violated."""
         if error is not None:
             text += "\n" + "".join(traceback.format_exception(error))
         try:
@@ -84,11 +86,11 @@ class Setting:
         self.violations.append(f"[{at_s:.3f} s] {text}")
 
     def count(self, name: str, number: float = 1) -> None:
-        """For the report."""
+        """Add `number` to the counter `name` in the run's report."""
         self.counters[name] = self.counters.get(name, 0) + number
 
     async def until(self, condition: Callable[[], bool], within_s: float) -> bool:
-        """Wait for something that many parts decide; returns whether it came."""
+        """Poll `condition` for up to `within_s`, and return whether it became true."""
         with trio.move_on_after(within_s):
             while not condition():  # noqa: ASYNC110
                 await trio.sleep(STEP_S)

@@ -1,5 +1,6 @@
-"""Blobs between two processes over the encrypted transport, beside plain TCP:
-`benchmarks.transport`'s parts, for a table.
+"""Measures how fast two processes transfer files over the encrypted transport and over plain TCP.
+
+This module reuses the measurements of `benchmarks.transport`, and returns the figures for a table.
 """
 
 from __future__ import annotations
@@ -21,7 +22,9 @@ ROUNDS = 3
 
 
 def measure(megabytes: int) -> dict[str, float]:
-    """MB/s of both, interleaved, and the round trips of small messages."""
+    """Return the throughput of both transports in MB/s, and the round-trip times of small
+    messages.
+    """
     root, one, two = Identity.generate(), Identity.generate(), Identity.generate()
     first = Membership.found(one, root, time.time())
     chain = first.admit(two.public, Role.SUBMIT | Role.WORK, b"", time.time())

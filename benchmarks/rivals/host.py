@@ -1,11 +1,13 @@
-"""The process an engine lives in: one JSON request a line in, one JSON reply a line out.
+"""The process that hosts an engine, which is one of the systems that the benchmarks compare.
 
     python -m benchmarks.rivals.host ENGINE WORKERS
     # Prints "first" after its first result, and ends:
     python -m benchmarks.rivals.host --cold ENGINE WORKERS
 
-A request is {"row", "measure", "params"}; a reply {"values"} or {"unsupported"} or {"error"}. What
-an engine prints on its stdout goes to stderr. The end of stdin ends the engine and the process.
+The process reads one JSON request per line from stdin, and writes one JSON reply per line to
+stdout. A request has the keys "row", "measure" and "params". A reply has the key "values",
+"unsupported" or "error". The engine's own output is redirected to stderr. When stdin is closed, the
+engine stops and the process exits.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from benchmarks.rivals.engines.base import Unsupported
 
 
 def serve(name: str, workers: int) -> None:
-    """Until stdin ends."""
+    """Answer requests until stdin is closed."""
     replies = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     engine = engine_class(name)(workers)
@@ -45,7 +47,7 @@ def serve(name: str, workers: int) -> None:
 
 
 def cold(name: str, workers: int) -> None:
-    """Start, one call, the word."""
+    """Start the engine, make one call, and print "first" when its result has arrived."""
     engine = engine_class(name)(workers)
     engine.ensure()
     work.first(engine)

@@ -61,9 +61,7 @@ class SavedContacts:
         return [Contact(key, (host, port)) for key, host, port in self._written]
 
     def save(self, contacts: Iterable[Contact]) -> None:
-        """Save `contacts`, followed by older ones if there is room. A write error is only
-        logged.
-        """
+        """Save `contacts`, then older contacts if there is room. Write errors are only logged."""
         infos = {contact.key: (contact.key, contact.ip, contact.port) for contact in contacts}
         for info in self._written:
             infos.setdefault(info[0], info)

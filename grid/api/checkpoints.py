@@ -25,8 +25,9 @@ Three rules follow:
 - Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt.
   That is the files in the working folder, the state of the global random generators, and the number
   of stages (groups of calls) so far, from which the seeds of tasks are derived.
-- Saving and resuming leave the session in the same state. Both wait for all submitted calls and
-  close their stages, so later calls are grouped in the same way in both runs.
+- A run that saves a checkpoint and a run that resumes from it must group their later calls into the
+  same stages. `checkpoint` and `resume` therefore both wait for all submitted calls and
+  close the stages of those calls.
 - If we can see that a resumed script would behave differently, we warn and save nothing. An example
   is a loop that changes a variable which is not part of the state.
 
@@ -165,7 +166,8 @@ class Loop:
         """Raise RuntimeError if a checkpoint from the line `caller` might belong to an outer loop.
 
         The script's first loop has no outer loop, so it may save from any line. A later loop must
-        always save from the same line.
+        always save from the same line, because a call from a second line may come from an enclosing
+        loop.
         """
         self._caller = self._caller or caller
         if self.variables is None or not (self._first or caller == self._caller):
@@ -216,8 +218,8 @@ class Loop:
         )
 
     def _restore(self, path: str) -> None:
-        """Load the checkpoint in the file `path`, which holds either the data or the name of its
-        blob.
+        """Load a checkpoint. The file `path` holds its data, or the name of a blob with its
+        data.
         """
         data = serialize.map_file(path)
         if data[: len(segment_format.MAGIC)] != segment_format.MAGIC:
@@ -255,9 +257,7 @@ class Loop:
                 stream.flush()  # type: ignore[union-attr]
 
     def _obstacle(self) -> str:
-        """Return the reason why a script that resumed here would behave differently, or "" if
-        none.
-        """
+        """Return why a script that resumed here would behave differently, or "" if it wouldn't."""
         if self.variables is not None:
             if line := self.variables.restarts:
                 return f"the loop in line {line} would start over; {_EXAMPLE}"
@@ -277,8 +277,10 @@ class Loop:
         return self._files.obstacle() if self._files is not None else ""
 
     def _reachable(self, holders: Iterable[Any]) -> dict[str, Any]:
-        """Return the given Refs and Files, and all that are nested in their objects, by blob
-        hash.
+        """Return the Refs and Files in `holders`, keyed by blob hash.
+
+        The result also includes, recursively, the Refs and Files inside the objects that they refer
+        to.
         """
         found: dict[str, Any] = {}
         left = list(holders)
@@ -293,7 +295,8 @@ class Loop:
     def _held_by(self, ref: Ref[Any]) -> tuple[Any, ...]:
         """Return the Refs and Files inside the object that `ref` stands for.
 
-        New Refs and Files register in `values.holders`, so we find them by unpickling the object.
+        Refs and stored Files add themselves to `values.holders` when they are created. We therefore
+        unpickle the object and see which entries appear there.
         """
         if ref.name not in self._inside:
             self._inside[ref.name] = ()

@@ -52,13 +52,9 @@ from grid.ipc.patterns import (
 )
 
 HOLDERS_KNOWN_MAX = 200_000
-"""The size above which `_holders` is cleared. It equals the number of files that `grid://` can
-hold.
-"""
+"""The size above which `_holders` is cleared. It equals the limit on files in `grid://`."""
 _holders: dict[str, tuple[str, ...]] = {}
-"""The ids of the machines that held each blob of `grid://` when this process last listed the blob's
-file.
-"""
+"""The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
 
 
 class File(pathlib.PosixPath):
@@ -362,9 +358,10 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
         for file in _listed(session, folder, text):
-            # A local file may not exist on other machines, so prefer the manifest's entry in three
-            # cases: the path is absolute, the file is a link, or the file is a copy of a fetched
-            # input.
+            # If a file is both in the local folder and in the manifest, the local `File` is
+            # normally used. The manifest's entry is used instead if other machines may lack the
+            # local file. That is the case if the path is absolute, or if the local file is a link
+            # or a copy of a fetched input.
             if (
                 str(file) not in found
                 or file.is_absolute()

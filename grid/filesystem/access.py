@@ -112,12 +112,11 @@ class FileAccess:
         return who is Who.MEMBER
 
     def source(self, peer: PeerId, replica: CatalogueReplica) -> Source:
-        """Return how far to trust a catalogue that `peer` wants to merge into this peer's
-        catalogue.
+        """Return the level of trust for a catalogue that `peer` asks to merge into ours.
 
         A peer starts a separate catalogue only after it has been cut off from the leader for
-        ALONE_S. A worker that has followed this leader more recently can't have a genuine one, so
-        this method raises NoAnswer for such a worker.
+        ALONE_S. If a worker was in contact with this leader within that time, its catalogue can't
+        be genuine, so this method raises NoAnswer.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER

@@ -9,8 +9,9 @@ be in use elsewhere.
 It is not enough that most of the voters in the branch's old log answer again. That log may be
 outdated, and those voters may since have handed the catalogue to other peers. Every peer, even one
 without a replica, therefore stores the members of the last confirmed group that it heard from.
-These members are called the keepers. A branch waits for a majority of its old voters, and also for
-a majority of each group of keepers that those peers remember, and so on.
+These members are called the keepers. A branch is confirmed only once a majority of its old voters
+answers, and also a majority of each group of keepers that those voters remember. The same rule
+applies in turn to the groups that those keepers remember.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
 and F. If C returns while D, E and F are unreachable, it opens a branch. A and B answer, but they

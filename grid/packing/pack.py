@@ -229,10 +229,10 @@ def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[
 
 
 def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
-    """Add notes about mentioned paths that are not sent because they are outside the script's
-    folder.
+    """Add notes about paths that the script mentions but that lie outside its folder.
 
-    Without a note, a script that only searches for such files would silently find none.
+    Such files are not sent. Without a note, a script that searches for them would silently find
+    none.
     """
     for head in collector.outside:
         name = os.path.relpath(head, collector.cwd)

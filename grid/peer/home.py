@@ -54,9 +54,7 @@ SETTINGS_BYTES_MAX = 64 << 10
 
 
 class ConfigError(ControlError):
-    """The home or an option can't be used. The code "usage" means that the user typed a bad
-    value.
-    """
+    """The home or an option can't be used. The code is "usage" if the user typed a bad value."""
 
 
 # ---- parsing the values of options ----
@@ -345,9 +343,8 @@ class Home:
         return replace(options, home=self.path, **known)
 
     def damaged_json(self) -> list[Path]:
-        """Return the paths of settings.json and machine.json, each only if the file is unreadable.
-
-        A missing file does not count as unreadable.
+        """Return the paths of whichever of settings.json and machine.json exist but are
+        unreadable.
         """
         files = (self.settings, _decode_settings), (self._machine, _decode_object)
         return [
@@ -356,7 +353,9 @@ class Home:
 
     @property
     def last_port(self) -> int:
-        """The port that this peer got the last time that it listened on port 0, or 0 if unknown."""
+        """The port that the system last assigned when this peer asked for port 0, or 0 if
+        unknown.
+        """
         try:
             number = int((self.path / "port").read_text("ascii")[:8])
         except (OSError, ValueError):
@@ -378,9 +377,7 @@ class Home:
         return text or None
 
     def remember_job(self, job: str) -> None:
-        """Save the job that the word `last` stands for in commands. A failure to write is
-        ignored.
-        """
+        """Save the job that the word `last` stands for in commands. Write errors are ignored."""
         with contextlib.suppress(OSError):
             write_file(self.path / "last", job.encode())
 

@@ -241,7 +241,8 @@ class JobRegistry:
         hosted = self.hosted.pop(job, None)
         if hosted is not None and job not in self.archived and not keep:
             _forget_records(hosted.folder)
-        # Deleting the journal has changed the folder, so the archive's index is out of date.
+        # Removing the replica has deleted its journal from the job's folder, so the archive must
+        # update its index entry for that folder.
         self.archived.refresh(job)
         self.closed.unpark_all()
 
@@ -250,9 +251,7 @@ class JobRegistry:
         write_file(self.folder / job.hex() / "outcome", codec.encode(outcome))
 
     def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> None:
-        """Move an ended job to the archive, with `shown` as its final description for `grid
-        show`.
-        """
+        """Move an ended job to the archive. `shown` is its final description for `grid show`."""
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
         self.closed.unpark_all()
         known = self.archived.get(job)
@@ -285,8 +284,8 @@ class JobRegistry:
     def keep_end(self, job: JobId) -> None:
         """Save the announcement of a job's end.
 
-        After a restart, the peer compares it with other peers' announcements, since another branch
-        of the job may have ended differently.
+        Another branch of the job may have ended differently. The saved copy lets this peer detect
+        that even after a restart, by comparing it with other peers' announcements.
         """
         if self._write_end(job):
             self.archived.refresh(job)
@@ -438,9 +437,7 @@ class JobRegistry:
         return dict(sorted(sound, key=lambda item: -item[1]["submitted_s"]))
 
     def counted(self, job: JobId) -> tuple[int, int]:
-        """Return a job's numbers of finished tasks and of all tasks, or zeros if they are
-        unknown.
-        """
+        """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""
         # The replica is preferred, because its log knows more than a leader that has just taken
         # over.
         known = self.hosted.get(job) or self.get(job)
@@ -469,7 +466,8 @@ def _text_of(failure: TaskFailed) -> str:
 
 
 def _forget_records(folder: Path) -> None:
-    """Delete this peer's copy of a job's spec and output, unless the folder shows that it ended.
+    """Delete this peer's copy of a job's spec and output, unless the folder shows that the job
+    ended.
 
     This function is called for jobs that are not in the archive. If such a job has ended, the
     archive must have failed to read its folder. The folder may be the only copy of the job's

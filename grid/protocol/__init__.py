@@ -1,8 +1,8 @@
 """The messages that peers send each other, and the checks that a peer makes before it trusts one.
 
 A peer is the daemon that runs on each machine. A job is a submitted script, and its leader is the
-peer that runs the script and hands out its tasks. This package does no I/O. Read the first three
-files first:
+peer that runs the script and hands out its tasks. This package does no I/O. Start with the first
+three files:
 
 - `job.py` defines a job's signed description (its spec), its states and its outcome.
 - `messages.py` defines every message between peers.

@@ -61,9 +61,7 @@ AGAIN_S: Final = 1.0
 up the current replicas and the peers that have the blob.
 """
 QUIET_LOOKS_MAX: Final = 60
-"""After this many failed attempts to fetch a checkpoint's blob, the user is notified of the
-wait.
-"""
+"""The number of failed attempts to fetch a checkpoint's blob before the user is notified."""
 
 
 class Checkpoints:
@@ -240,9 +238,10 @@ class LoggedCheckpoints(Checkpoints):
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
                 "and stored objects"
             )
-        # If this peer's table of blobs is full, an unknown blob may be one that did not fit into
-        # the table, and it could not be copied. Otherwise unknown blobs are harmless: the script
-        # has discarded them, or they don't belong to this job.
+        # The checkpoint may refer to blobs that this peer doesn't know. They are normally harmless,
+        # because the script has discarded them or they don't belong to this job. But if this peer's
+        # table of blobs is full, a needed blob may have been left out of the table. Such a blob
+        # can't be copied, so the checkpoint is skipped.
         if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():

@@ -171,8 +171,8 @@ async def start_again(
 
     Another machine takes over if one is available. `what` names the cause, and the log counts the
     restarts for each cause. If this cause has occurred `times_max` times, this function returns
-    without restarting. Otherwise it waits until it is cancelled. `why` is shown to the user, unless
-    it is empty.
+    without restarting. Otherwise the function blocks until it is cancelled. A non-empty `why` is
+    shown to the user.
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:

@@ -32,9 +32,7 @@ from grid.storage.exchange import Exchange, name_of
 HASH_BYTES = 256 << 10
 """The number of bytes that are read at a time for hashing. They fit into the processor's cache."""
 READ_BYTES_MAX = capacity.physical_bytes() // 2
-"""The size of the largest payload that is read into memory, which is half of the machine's
-memory.
-"""
+"""The largest payload that is read into memory. The limit is half of the machine's memory."""
 SPARSE_BYTES_MAX = 1 << 30
 """The size above which a sandboxed job's file is rejected if it is sparse (has holes).
 
@@ -214,9 +212,9 @@ class Spool:
     ) -> FileSlice:
         """Return a payload for a block of memory that one of the job's processes shares.
 
-        When the block is not used any more, `released` is called with `path` and whether the
-        process may reuse the block. If the process is in a sandbox, `pid` is its process id as the
-        peer sees it. Raises OSError.
+        When the block is not used any more, `released` is called with two arguments: `path`, and a
+        flag that says whether the process may reuse the block. If the process is in a sandbox,
+        `pid` is its process id as the peer sees it. Raises OSError.
         """
         if path in self._shared or len(self._shared) >= BLOCKS_MAX:
             raise OSError(errno.EMFILE, "the script shares too many blocks of memory")
@@ -236,8 +234,9 @@ class Spool:
         self._shared.clear()
 
     def take(self, path: str) -> FileSlice:
-        """Move a file that a process has written into the spool, and return it as a payload. Raises
-        OSError.
+        """Move a file that a job's process has written from `theirs` to `folder`.
+
+        Return the file as a payload. Raises OSError.
         """
         body = whole_file(str(self.exchange.take(path)))
         if self.exchange.hostile and body.length > SPARSE_BYTES_MAX:

@@ -8,7 +8,7 @@ chain, so it adds a signature by its invite's key instead.
 
 A hello must not be trusted until `Credentials.read` has verified its signatures. Its chain is
 verified separately, by `Credentials.check_member`. The side that accepted the connection finally
-sends a `Verdict`.
+sends a `Verdict`. That side is called the responder, and the side that connected is the initiator.
 """
 
 from __future__ import annotations

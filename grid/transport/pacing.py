@@ -48,7 +48,9 @@ class Pacing:
         self._take(source, 1)
 
     def refund(self, source: str) -> None:
-        """Undo the charge for a handshake, because the caller has proven to be a member."""
+        """Stop counting a handshake against the limit, because `source` has proven its
+        membership.
+        """
         self._take(source, -1)
 
     def _take(self, source: str, tokens: int) -> None:

@@ -43,9 +43,7 @@ class Remote:
         self.up = trio.lowlevel.ParkingLot()
         """The tasks that are waiting for a control link."""
         self.unreported_links: deque[Link] = deque()
-        """The control links whose end has not yet been reported to the mesh's handler, oldest
-        first.
-        """
+        """The closed control links that the mesh has yet to report to its handler, oldest first."""
         self.dial: Dial | None = None
         self.wanted = False
         """True if the mesh must keep this peer connected."""

@@ -1,4 +1,4 @@
-"""map, submit, options and Executor against the naive peer."""
+"""Tests `map`, `submit`, `options` and `Executor` against a fake peer (the grid's daemon)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def fail_at_3(x: int) -> int:
 
 
 class OddError(Exception):
-    """Can't be made again from its args."""
+    """An exception that can't be reconstructed from its `args`."""
 
     def __init__(self, first: str, second: object) -> None:
         super().__init__(first)
@@ -251,7 +251,7 @@ def test_map_unordered_gives_each_once(peer: FakePeer) -> None:
 
 @pytest.mark.parametrize("batch", [True, False])
 def test_map_result_segments_of_which_only_a_part_counts(peer: FakePeer, batch: bool) -> None:
-    """Ranges that overlap were done twice: of each segment only what is new counts."""
+    """If two batches of results overlap, because tasks ran twice, each result is used once."""
     peer.release.clear()
     results = grid.map(square, range(6))
     peer.wait_for(lambda: peer.pages)
@@ -266,7 +266,7 @@ def test_map_result_segments_of_which_only_a_part_counts(peer: FakePeer, batch: 
 
 
 def test_submit_result_segments_of_which_only_a_part_counts(peer: FakePeer) -> None:
-    """As for map: a future gets its own value, not the first of the segment."""
+    """If batches of results overlap, a future gets its own value and not the batch's first."""
     peer.release.clear()
     futures = [grid.submit(square, x) for x in range(4)]
     peer.wait_for(lambda: sum(sum(page.counts) for page in peer.pages) >= 4)
@@ -605,7 +605,7 @@ def test_executor_map_timeout(peer: FakePeer) -> None:
 
 
 def test_executor_shutdown_cancel_futures(peer: FakePeer) -> None:
-    """What runs goes on: as many calls as there are slots."""
+    """The calls that are already running, one per slot of the grid, are not cancelled."""
     peer.release.clear()
     executor = grid.Executor(options=grid.options(retries=1))
     futures = [executor.submit(square, x) for x in range(10)]
@@ -617,7 +617,7 @@ def test_executor_shutdown_cancel_futures(peer: FakePeer) -> None:
 
 
 def test_executor_with_a_limit(peer: FakePeer) -> None:
-    """No more calls than that are on the grid at a time; the others can be cancelled."""
+    """At most `max_workers` calls are on the grid at a time. Waiting calls can be cancelled."""
     peer.release.clear()
     with grid.Executor(max_workers=2) as executor:
         futures = [executor.submit(square, x) for x in range(6)]
@@ -649,7 +649,7 @@ def test_executor_says_how_much_it_can_take(peer: FakePeer) -> None:
 
 
 class Thing:
-    """Something that can be watched."""
+    """An object whose lifetime a test can observe."""
 
     def method(self) -> int:
         """Return a number."""

@@ -1,4 +1,4 @@
-"""put and Ref, files, context and output."""
+"""Tests `grid.put` and `Ref`, input files, a task's context, and output."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_function_with_large_captures_warns_and_travels_as_a_blob(peer: FakePeer
     with pytest.warns(UserWarning, match=r"use captures 1\d MB.*grid\.put"):
         future = grid.submit(use, 1)
     assert future.result(PATIENCE_S) == len(data) + 1
-    # under the same filters: they would travel with the function
+    # Warning filters are sent with the function, so this call must run under the same filters.
     with pytest.warns(UserWarning, match="captures"):
         assert list(grid.map(use, range(3))) == [len(data) + x for x in range(3)]
     assert len(peer.of(wire.Define)) == 1

@@ -1,4 +1,4 @@
-"""What a script defines under names of its own, in its tasks."""
+"""Tests that tasks can use the names that their script defines."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""A task's change to an object of `grid.put` reaches no other task, and large objects stay
-cheap.
+"""Tests that a task's changes to a `grid.put` object are invisible to other tasks.
+
+This isolation must not make large objects expensive to use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`grid run`: the script as `python job.py` has it, with the packages that it declares."""
+"""Tests `grid run`, which runs a script like `python job.py`, but with its declared packages."""
 
 from __future__ import annotations
 
@@ -35,12 +35,14 @@ def test_declared_packages_are_there_and_the_exit_status_is_the_scripts(
     (grid.folder / "job.py").write_text(SCRIPT)
     (tmp_path / "index").mkdir()
     places = {
-        "PYTHONPATH": str(ROOT),  # without the fakes that other commands are tried with
+        # Leave out the fake modules that the tests of other commands use.
+        "PYTHONPATH": str(ROOT),
         "XDG_CACHE_HOME": str(tmp_path / "cache"),
         "UV_FIND_LINKS": str(tmp_path),
         "UV_DEFAULT_INDEX": (tmp_path / "index").as_uri(),
     }
-    for _ in range(2):  # the second run finds what the first one built
+    # The second run reuses the environment that the first run built.
+    for _ in range(2):
         done = grid("run", "job.py", "one", "--two", **places)
         assert done.stdout == "[42, 43] __main__ ['job.py', 'one', '--two']\n", done.stderr
         assert done.returncode == 3

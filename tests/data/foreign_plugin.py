@@ -1,5 +1,6 @@
-"""A pytest plugin that turns the tests that are installed with Dask and joblib on the grid (see
-test_foreign_suites.py).
+"""A pytest plugin that runs Dask's and joblib's own test suites on the grid.
+
+`test_foreign_suites.py` uses this plugin.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import grid
 
 
 def pytest_collection_modifyitems(items: list[Any]) -> None:
-    """Keep joblib's tests that take a backend, with "grid" for "loky"; and Dask's, with the grid
-    for each of its schedulers.
+    """Select the tests that can run on the grid.
+
+    In joblib's tests, the backend "grid" replaces "loky". In Dask's tests, the grid replaces each
+    of Dask's schedulers.
     """
     items[:] = [
         item
@@ -48,7 +51,7 @@ def _dask(item: Any) -> bool:
 
 @pytest.fixture(params=["disk", "tasks"])
 def shuffle_method(request: pytest.FixtureRequest) -> Any:
-    """As in Dask's conftest.py, which isn't installed."""
+    """A copy of the fixture in Dask's conftest.py, which is not installed with Dask."""
     import dask
 
     with dask.config.set({"dataframe.shuffle.method": request.param}):

@@ -1,4 +1,4 @@
-"""What a lonely peer asks around for, and where."""
+"""Tests when a peer without contacts scans its local network, and which addresses it tries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dht.network import Address
 
 
 class Lonely:
-    """A node that nobody answers."""
+    """A fake DHT node whose requests are never answered."""
 
     def __init__(self, known: list[Address]) -> None:
         self.known = known
@@ -33,7 +33,9 @@ class Lonely:
 async def asked(
     monkeypatch: pytest.MonkeyPatch, node: Lonely, *own: str, time_s: float = ASK_AGAIN_S
 ) -> list[Address]:
-    """Whom the peer asks for so long, on a machine with these addresses."""
+    """Run discovery on a machine with the given addresses, and return the addresses that it
+    tried.
+    """
     discovery = Discovery(b"g" * 32, ("0.0.0.0", 4743), cast(Any, node), cast(Any, None))
     monkeypatch.setattr(discovery, "_own_addresses", lambda: [IPv4Interface(each) for each in own])
     with trio.move_on_after(time_s):

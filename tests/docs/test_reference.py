@@ -23,7 +23,7 @@ def sections(page: str) -> dict[str, str]:
 
 
 def rows(text: str) -> dict[str, str]:
-    """Return the second cell of each table row, by each name in backticks in its first cell."""
+    """Map each backticked name in a table's first column to the second cell of the name's row."""
     found = re.findall(r"^\| (`.+?) \| (.+?) \|", text, re.MULTILINE)
     return {name: second for first, second in found for name in re.findall("`(.+?)`", first)}
 

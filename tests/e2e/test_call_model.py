@@ -1,5 +1,8 @@
-"""Random programs of threads, callbacks, cancellation, asyncio and failures see on a real grid what
-they see with `concurrent.futures`, in a script as in a task."""
+"""Tests that random programs behave the same on a real grid as with `concurrent.futures`.
+
+The programs use threads, callbacks, cancellation, asyncio and failures. They run both in a script
+and in a task.
+"""
 
 import os
 import subprocess
@@ -48,9 +51,7 @@ def examples(count):
 
 
 class Script:
-    """One script on an embedded grid that runs program after program, and starts anew if one
-    fails.
-    """
+    """A script with its own temporary grid that runs many programs. It restarts if one fails."""
 
     def __init__(self, folder):
         self._folder = folder

@@ -1,4 +1,4 @@
-"""What tasks do wrong and what their authors are told; what authors write that must work."""
+"""Tests the errors that users see when their tasks misbehave, and user code that must work."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def peer(three: list[Peer]) -> Peer:
-    """Any member; scripts fail the same everywhere."""
+    """Return any member, because scripts fail in the same way on all members."""
     return three[0]
 
 

@@ -1,4 +1,4 @@
-"""A world on trio's mock clock."""
+"""Fixtures that provide a simulated group of peers on trio's mock clock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def world(
 ) -> AsyncIterator[World]:
     monkeypatch.setattr(time, "clock_gettime", lambda which: autojump_clock.current_time())
     monkeypatch.setattr(time, "time", autojump_clock.current_time)
-    # most of what these tests cost
+    # Heartbeats take most of these tests' time, so send them less often.
     monkeypatch.setattr("grid.replication.raft.leader.HEARTBEAT_S", 0.6)
     yield World(tmp_path, nursery)
     assert "Traceback" not in caplog.text

@@ -1,5 +1,7 @@
-"""Ended jobs on one peer: how long they stay, which go first, and what survives restarts and
-damage.
+"""Tests a peer's archive of ended jobs.
+
+The tests cover how long jobs are kept, which are evicted first, and what survives restarts and
+damaged files.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ SIGNED = signed_spec()
 
 
 def stored_job(jobs: Path, number: int, owner=LEADER.id, files=(), stdout=b"out"):
-    """Write a folder as the releases without a time limit did, for a job that ended in 1970."""
+    """Write the folder of a job that ended in 1970, like a release that never expired jobs."""
     payload = codec.encode(
         replace(spec(b"%d" % number), owner=owner, name=f"job{number}.py", created_s=float(number))
     )
@@ -47,7 +49,7 @@ def stored_job(jobs: Path, number: int, owner=LEADER.id, files=(), stdout=b"out"
 
 
 class Machine:
-    """A home, a clock, and the parts of the peer's present life."""
+    """A peer's data folder and clock, with the objects of the peer's current run."""
 
     def __init__(self, home: Path) -> None:
         self.home, self.now_s, self.count = home, 1e9, 0
@@ -69,7 +71,7 @@ class Machine:
         self.retention = Retention(self.archive, self.jobs.is_open, self.store, 1 << 40, free_bytes)
 
     async def ends(self, owner=LEADER.id, content=b""):
-        """Let a job end, with one file if there is content for it."""
+        """End a job. If `content` is given, the job has one output file with that content."""
         self.count += 1
         self.now_s += 1
         blob = await self.store.put(content, durable=True) if content else None
@@ -235,7 +237,7 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     shutil.copytree(machine.folder(restored), machine.home / "backup")
     machine.archive.remove([restored], "")
     (machine.home / "backup").rename(machine.folder(restored))
-    # the peer was killed as it removed the job
+    # Simulate a peer that was killed while it was removing the job.
     machine.folder(gone).rename(f"{machine.folder(gone)}{archive.DELETING_SUFFIX}")
     (machine.folder(changed) / "outcome").write_bytes(codec.encode(Outcome("failed", 1)))
     came = stored_job(machine.home / "jobs", 9)

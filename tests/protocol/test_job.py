@@ -1,4 +1,4 @@
-"""Specs, states."""
+"""Tests the signed descriptions (specs) and the states of jobs."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_worker_may_not_submit() -> None:
 
 
 def test_job_in_another_persons_name() -> None:
-    """Whose job it is decides who may cancel it and where it is trusted."""
+    """A job's owner must be genuine, since it decides who may cancel the job and who trusts it."""
     chain = MEMBERSHIP.admit(THIEF.public, Role.SUBMIT, THIEF.id, NOW_S)
     boast = msgspec.structs.replace(spec(submitter=THIEF), owner=LEADER.id)
     with pytest.raises(RefusedError, match="owner"):

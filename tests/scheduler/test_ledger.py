@@ -1,4 +1,7 @@
-"""The ledger against a plain dict of tasks: settled once, counted once, nothing forgotten."""
+"""Compares the ledger, which tracks the state of each task, with a plain dict.
+
+Each task must end exactly once, be counted exactly once, and never be forgotten.
+"""
 
 from __future__ import annotations
 
@@ -156,7 +159,7 @@ def test_stage_of_no_tasks_is_complete_once_closed() -> None:
 
 
 def test_stage_that_is_closed_after_it_was_cancelled() -> None:
-    """The child's pages and its Close may be on their way when the peer cancels."""
+    """The script's further tasks and its Close message may be in transit when the peer cancels."""
     ledger, stage = opened(4)
     ledger.complete(0, F, 1, 2)
     assert ledger.cancel(0, 0, -1) == [(0, 1), (2, 4)]
@@ -187,7 +190,7 @@ def test_a_million_tasks_in_order_cost_one_interval() -> None:
 
 
 class DictTwin(RuleBasedStateMachine):
-    """state[task]: None while it is wanted, else done, failed or cancelled."""
+    """A model of the ledger. `state[task]` is None until the task is done, failed or cancelled."""
 
     def __init__(self) -> None:
         super().__init__()

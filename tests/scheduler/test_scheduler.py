@@ -1,5 +1,8 @@
-"""A job's leader with its producer and a runner of fakes: every task's final word reaches the
-producer once, in order.
+"""Tests the scheduler on a job's leader, with fake worker processes.
+
+The producer is the scheduler's link to the process that submits tasks. It must receive the outcome
+of every task exactly once, and in order. A stage is the tasks of one `map` or one function, and a
+segment holds the pickled arguments or results of consecutive tasks.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ ME, THIEF = PeerId(b"m" * 20), PeerId(b"t" * 20)
 
 
 class Driver:
-    """The child's end of a producer's channel: what it got."""
+    """The submitting process's end of a producer's channel. It records the messages it receives."""
 
     def __init__(self, spool: payloads.Spool) -> None:
         self.got: list[tuple[Any, bytes]] = []
@@ -59,8 +62,9 @@ class Driver:
         ]
 
     def values(self, stage: int = 0) -> dict[int, int]:
-        """The value of each task, read as a child reads it: of a segment only what the frame names,
-        a file once.
+        """Return the value of each task, decoded as a real submitting process would decode it.
+
+        Only the part of a segment that its message refers to is used, and each file is read once.
         """
         found: dict[int, int] = {}
         for message, data in self.got:
@@ -81,9 +85,7 @@ class Driver:
 
 
 class World:
-    """A leader whose own runner has no slot unless it is given some: the tests finish tasks
-    themselves.
-    """
+    """A leader that by default runs no tasks itself, so that the test can finish them by hand."""
 
     def __init__(self, nursery: trio.Nursery, folder: Path, slots: int = 0) -> None:
         self.prints: list[tuple[PeerId, int, int, int, bytes]] = []
@@ -101,7 +103,7 @@ class World:
         self.producer.handle(wire.Stage(stage, 0, "f", ordered, wire.Options(**options)), b"")
 
     def page(self, *sizes: int, stage: int = 0, final: bool = False, filler: int = 0) -> None:
-        """Segments of so many tasks each."""
+        """Submit one segment for each of `sizes`, which gives the segment's number of tasks."""
         first = lo = self.scheduler.ledger.stage(self.job_stage(stage)).declared
         pieces = []
         for size in sizes:
@@ -150,7 +152,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 @pytest.fixture
 async def busy(tmp_path: Path) -> AsyncIterator[World]:
-    """With a slot of its own."""
+    """Yield a World whose leader can run one task at a time itself."""
     async with trio.open_nursery() as nursery:
         yield World(nursery, tmp_path, slots=1)
         nursery.cancel_scope.cancel()
@@ -193,7 +195,9 @@ async def test_completion_that_overlaps_an_earlier_one(world: World) -> None:
 
 
 async def test_large_result_that_overlaps_an_earlier_one(world: World) -> None:
-    """Both of its new parts need the file, and a child unlinks what it gets."""
+    """Both new parts of the result need its file, although the receiver deletes each file it
+    gets.
+    """
     world.open()
     world.page(10)
     world.done(3, 6)
@@ -253,9 +257,7 @@ async def test_unread_results_are_spilled_and_come_back_whole(
 async def test_results_of_an_unread_stage_make_room_for_another(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not every small result of the second stage may cost a file because the first holds the
-    memory.
-    """
+    """Unread results of one stage must not force each small result of another into its own file."""
     world.open()
     world.open(stage=1)
     world.page(100)
@@ -352,7 +354,7 @@ async def test_cancel_of_one_task_is_told_in_its_place(world: World) -> None:
 async def test_cancelled_stage_leaves_nothing_behind(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A script that breaks off its loops over large maps, again and again."""
+    """A script may repeatedly break out of loops over large maps without leaking resources."""
     monkeypatch.setattr(limits, "RESULT_MEMORY_BYTES_MAX", 10_000)
     for stage in range(5):
         world.open(stage=stage)
@@ -472,7 +474,9 @@ async def test_producer_that_runs_ahead_is_held_and_goes_on(
 async def test_stage_held_for_the_bytes_of_another_goes_on_when_they_are_gone(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where the bytes are another child's, and nothing of the held stage is left to run."""
+    """This holds even if another process sent those bytes, and the paused stage has no tasks
+    left.
+    """
     monkeypatch.setattr(limits, "ARGUMENT_BYTES_AHEAD_MAX", 10_000)
     world.open()
     other = Driver(world.spool)
@@ -494,7 +498,7 @@ async def test_stage_held_for_the_bytes_of_another_goes_on_when_they_are_gone(
 
 
 async def run_all(world: World) -> None:
-    """Answer every bundle until none comes any more."""
+    """Answer each batch of tasks that the workers are given, until no more batches arrive."""
     answered = 0
     while True:
         await settle()

@@ -107,7 +107,8 @@ async def test_revoked_machine_that_will_not_stop_is_cut_off(lab: Lab) -> None:
     bad = await lab.join(invite)
     await lab.together(founder, bad)
     bad.members.mesh.credentials.refused_with = lambda statements: None
-    with pytest.raises(BlobMissing):  # a connection for blobs stands now
+    # This request opens a connection for transferring files.
+    with pytest.raises(BlobMissing):
         await bad.members.mesh.read_blob(founder.identity.id, bytes(32), 0, 1)
     await founder.revoke(bad)
     assert founder.sees()

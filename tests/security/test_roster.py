@@ -1,4 +1,4 @@
-"""What hostile members can and can't get into a roster."""
+"""Tests which statements a hostile member can add to the roster, the shared list of members."""
 
 from __future__ import annotations
 

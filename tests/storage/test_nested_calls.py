@@ -1,4 +1,7 @@
-"""Frames between a leader and tasks on other peers, some of which bring a blob's name."""
+"""Tests the messages between a job's leader and tasks on other peers that submit further tasks.
+
+Some of these messages refer to a blob (a stored file) that must be fetched.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def frame(token: int, number: int, blob: bytes = b"") -> Relay:
 
 
 class Lab:
-    """A job's data whose blobs arrive when the test says so."""
+    """A fake of a job's storage, in which the test decides when each blob arrives."""
 
     def __init__(self) -> None:
         self.arrived = trio.Event()

@@ -23,7 +23,7 @@ from tests.upgrade.releases import FIRST, SECOND
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{FIRST}-then-{SECOND}"
-"""A home of the first release on which the second ran until it had moved the jobs to aside/."""
+"""A home that the first release created. The second release then moved its jobs to aside/."""
 HOMES = (FIRST, SECOND, SET_ASIDE)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"

@@ -1,4 +1,4 @@
-"""Environments built by uv from a local wheel: no network."""
+"""Tests the Python environments that uv builds. The tests use a local wheel and need no network."""
 
 # ruff: noqa: ASYNC110, ASYNC240 - small files and short programs
 from __future__ import annotations
@@ -171,9 +171,7 @@ async def test_failure_says_what_uv_says(tmp_path: Path, lock: str, cache: Path)
 async def test_cancelled_build_leaves_nothing(
     lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """uv is a program that starts another and never ends; both are gone afterwards, and the lock is
-    free.
-    """
+    """A fake uv starts a child and hangs. Cancelling must end both and release the build's lock."""
     fake = cache.parent / "uv"
     pids = cache.parent / "pids"
     fake.write_text(f"#!/bin/sh\nsleep 1000 &\necho $$ $! > {pids}~\nmv {pids}~ {pids}\nwait\n")
@@ -200,9 +198,7 @@ async def test_cancelled_build_leaves_nothing(
 async def test_build_goes_on_when_its_job_is_over(
     lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
-    """uv does nothing until the job that wanted the packages is gone; then it installs them for the
-    next.
-    """
+    """A fake uv waits until the requesting job has ended. The next job then gets the packages."""
     fake, begun, over = (cache.parent / name for name in ("uv", "begun", "over"))
     fake.write_text(
         f'#!/bin/sh\ntouch {begun}\nuntil test -e {over}; do sleep 0.01; done\nexec {uv.find_uv_bin()} "$@"\n'

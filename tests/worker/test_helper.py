@@ -1,5 +1,7 @@
-"""A peer that helps comes to lead, or another one leads: the helper's place goes over, or is handed
-over.
+"""Tests a helper, a peer that runs tasks for another peer's job, when the job's leader changes.
+
+Either the helper itself or a third peer becomes the leader. The helper's workspace for the job must
+carry over to the new leader.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ Clock = trio.testing.MockClock
 
 
 class World:
-    """One helper, and a leader in the same process that it steals from."""
+    """A helper, and a leader in the same process from which the helper requests tasks."""
 
     def __init__(self, nursery: trio.Nursery, folder: Path) -> None:
         self.team = Team(nursery, folder / "leader", thieves=0)
@@ -75,7 +77,7 @@ class World:
         )
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
-        """The mesh."""
+        """Deliver a request, in place of the real network."""
         self.asked.append(peer)
         await trio.lowlevel.checkpoint()
         if peer != LEADER.id:
@@ -117,7 +119,7 @@ class World:
         self.helper.heard(JOB, entry)
 
     async def begin(self) -> None:
-        """The helper asks for work, and opens a place for what it gets."""
+        """Let the helper ask for tasks, and open a workspace for the tasks that it gets."""
         self.nursery.start_soon(self.helper.run)
         self.hear()
         self.slots.total = 1
@@ -126,7 +128,7 @@ class World:
             await settle()
 
     async def help(self) -> None:
-        """The helper has tasks [5, 10)."""
+        """Bring the helper to the point where it holds the tasks [5, 10)."""
         await self.begin()
         while not self.helper.jobs[JOB].remote or not self.runner.queue:
             await settle()
@@ -203,7 +205,8 @@ async def test_job_is_kept_while_any_leader_of_it_is_heard(
     await trio.sleep(limits.JOB_FORGET_S - 5)
     world.hear(OTHER.id, 2)
     await trio.sleep(limits.JOB_FORGET_S - 5)
-    world.hear(THIEF.id, 3)  # news of ourselves: an earlier life
+    # This announcement names the helper itself as the leader, from before a restart.
+    world.hear(THIEF.id, 3)
     world.hear(OTHER.id, 4)
     assert world.closed == 0
     await trio.sleep(limits.JOB_FORGET_S + 1)

@@ -1,4 +1,4 @@
-"""What a worker does with tasks, whatever they do (real processes)."""
+"""Tests how real worker processes run tasks, including tasks that misbehave."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_results_in_order(tasks: Tasks) -> None:
 
 
 async def test_results_of_all_shapes(tasks: Tasks) -> None:
-    """Scalars and others in turn keep their order."""
+    """Results keep their order when scalars alternate with other values."""
     values: list[Any] = [1, "two", [3], None, {"four": 4}, (5.0,), b"six" * 100_000, True]
     results = await tasks.run(lambda x: x, values)
     assert list(results.values()) == values
@@ -50,8 +50,9 @@ async def test_closure_and_partial_and_kwargs(tasks: Tasks) -> None:
 
 
 async def test_part_of_a_segment(tasks: Tasks) -> None:
-    """Bundles cut a segment anywhere; a retry sees fresh arguments although the first try changed
-    them.
+    """A worker can run any part of a segment (a batch of pickled arguments).
+
+    A retried task gets fresh arguments, even if the first attempt changed them.
     """
     await tasks.define(lambda x: x.append(1) or len(x))
     items = [[0] * n for n in range(20)]
@@ -202,9 +203,7 @@ async def test_prints_of_one_task_are_bounded(tasks: Tasks) -> None:
 
 
 async def test_finished_results_do_not_wait_for_a_long_task(tasks: Tasks, tmp_path: Path) -> None:
-    """The second task waits for a file that the test writes once it has the first one's result and
-    print.
-    """
+    """The second task blocks until the test has received the first task's result and output."""
     gate = str(tmp_path / "gate")
 
     def task(x: int) -> int:
@@ -228,8 +227,9 @@ async def test_finished_results_do_not_wait_for_a_long_task(tasks: Tasks, tmp_pa
 
 
 async def test_slow_task_behind_thousands_of_quick_ones(tasks: Tasks, tmp_path: Path) -> None:
-    """The quick ones' results come while it runs; it is named as what runs, by the cell and by its
-    own context.
+    """The quick tasks' results arrive while the slow task runs.
+
+    Both the worker's progress report and the task's own context identify the slow task as running.
     """
     gate, count = str(tmp_path / "gate"), 5000
 
@@ -277,7 +277,9 @@ async def test_timed_task_behind_quick_ones_has_its_own_start(tasks: Tasks, tmp_
 
 
 async def test_what_is_not_begun_of_a_long_run_comes_back(tasks: Tasks, tmp_path: Path) -> None:
-    """While its first task still runs; each task is run once, whoever gets it then."""
+    """A worker hands back its unstarted tasks while the first task still runs. Each task runs
+    once.
+    """
     gate = str(tmp_path / "gate")
 
     def task(x: int) -> int:
@@ -348,8 +350,9 @@ async def test_revoked_while_another_task_runs(tasks: Tasks, tmp_path: Path) -> 
 
 
 async def test_seeds_depend_on_the_task_alone(job: JobProcesses) -> None:
-    """However a stage is cut up and whoever runs it; also where `random` is imported in the middle
-    of a task.
+    """A task's seed is the same however the tasks are batched, and whichever worker runs them.
+
+    This also holds if `random` is first imported in the middle of a task.
     """
 
     def draw(x: int) -> float:
@@ -370,7 +373,7 @@ async def test_seeds_depend_on_the_task_alone(job: JobProcesses) -> None:
 
 
 async def test_idle_worker_has_not_imported_random(tasks: Tasks) -> None:
-    """If it had, every task would pay for seeding it."""
+    """If the worker had imported `random`, every task would pay the cost of seeding it."""
     import sys
 
     loaded = await tasks.call(lambda: sorted(sys.modules))
@@ -414,7 +417,7 @@ async def test_multiprocessing_in_a_task(tasks: Tasks, method: str) -> None:
 
 
 class InPlace:
-    """Its buffer is used where it lies, as an array's is."""
+    """An object that, like a NumPy array, uses its unpickled buffer without copying it."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return memoryview, (pickle.PickleBuffer(bytearray(b"page" * 50_000)),)
@@ -422,7 +425,7 @@ class InPlace:
 
 @pytest.fixture
 def page(tmp_path: Path) -> Path:
-    """Stands for shared memory."""
+    """Return a file of arguments that takes the place of shared memory."""
     parts, _ = serialize.dump_segment([InPlace()])
     path = tmp_path / "page"
     path.write_bytes(b"".join(parts))
@@ -430,7 +433,7 @@ def page(tmp_path: Path) -> Path:
 
 
 async def lend(tasks: Tasks, page: Path, function: Callable[[memoryview], Any]) -> bool:
-    """Whether it is let go after a task. The function is defined anew each time."""
+    """Run `function` on the shared arguments, and return whether the worker then unmapped them."""
     number = len(tasks.frames)
     await tasks.define(function, number)
     tasks.results.clear()

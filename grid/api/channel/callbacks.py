@@ -1,9 +1,10 @@
 """The thread that runs the callbacks of a session's futures.
 
-Callbacks are the user's code. They may take long, make calls and wait for the results. The reader,
-which is the thread that receives results from the peer, therefore can't run them (see
-`reading.py`). It passes finished futures to `Callbacks.complete` instead. To settle a future means
-to mark it as done and to wake the threads that wait for it.
+A session is this process's connection to the peer, the grid's daemon on this machine. The reader is
+the thread that receives results from the peer (see `reading.py`). Callbacks are the user's code, so
+they may be slow, or submit tasks and wait for the results. The reader therefore can't run them, and
+passes finished futures to `Callbacks.complete` instead. To settle a future means to mark it as done
+and to wake the threads that wait for it.
 
 Scripts are written for the standard process pool, where one thread settles a future, runs its
 callbacks, and only then settles the next future. A script that has seen its last result may
@@ -95,10 +96,10 @@ class Callbacks:
         return self.ended == self.queued and not self._backlogs
 
     def complete(self, futures: Iterable[Future], outcome: object) -> None:
-        """Settle the futures with `outcome`, or leave that to the callback thread, and queue their
-        callbacks.
+        """Settle the futures with `outcome`, and queue their callbacks.
 
-        This never waits for a callback, so the reader may call it.
+        Where the order of callbacks requires it, the settling is left to the callback thread. This
+        method never waits for a callback, so the reader may call it.
         """
         with self.changed:
             at_once = self._stalled or self._thread is None
@@ -118,8 +119,10 @@ class Callbacks:
 
     @contextlib.contextmanager
     def stalled(self) -> Iterator[None]:
-        """Settle futures without delay during this block. Use it while a callback waits for a
-        result, which the callback thread would otherwise never settle.
+        """Settle futures without delay during the `with` block.
+
+        Use this while a callback waits for another future. The wait blocks the callback thread, so
+        that thread could never settle the future.
         """
         with self.changed:
             self._stalled = True

@@ -21,9 +21,7 @@ from grid.ipc import wire
 from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
-"""The largest number of stages whose unread errors are kept, to be reported when the script
-ends.
-"""
+"""The most finished stages that are kept to report their unread errors when the script ends."""
 
 
 class Stage:
@@ -79,9 +77,7 @@ class OpenStages:
         """
         self.by_number: dict[int, Stage] = {}
         self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
-        """All `MapStage` objects that are still referenced. Finished ones may have unread
-        results.
-        """
+        """All `MapStage` objects that are still referenced, including finished maps."""
         self.recorded_cuts = recorded_cuts
         """The sizes of the batches into which an earlier run of the script divided its maps."""
         self.count = 0
@@ -130,11 +126,11 @@ class OpenStages:
             self._unread = [stage for stage in self._unread if not stage.reading]
 
     def finish_some(self) -> bool:
-        """Finish all open and remembered stages, and return whether there were any."""
+        """Finish all open stages and those kept by `remember`. Return whether there were any."""
         with self.lock:
             stages, self._unread = [*self._unread, *self.by_number.values()], []
-        # Finishing a partly read map cancels it. Do that first, to free its slots for the other
-        # stages.
+        # Finishing a partly read map cancels it. Finish such maps first, so that the workers that
+        # they occupy become free for the other stages.
         for stage in sorted(stages, key=lambda stage: not stage.reading):
             stage.finish()
         return bool(stages)

@@ -72,9 +72,7 @@ class TaskSlot:
         self._polled = True
 
     def look(self) -> None:
-        """Free the slot if the task seems to be waiting for its calls. Otherwise reclaim the
-        slot.
-        """
+        """Free the slot if the task seems to be waiting for its calls, or else reclaim the slot."""
         now_s, busy_s = time.monotonic(), time.process_time()
         (before_s, used_s), self._last_sample = self._last_sample, (now_s, busy_s)
         if not before_s:

@@ -61,10 +61,10 @@ def _before_removal(call: patches.Call) -> None:
 
 
 def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
-    """Record that the task uses the folder. If the folder is hidden and the job's code named it,
-    mark it as the job's own.
+    """Record that the running task uses the folder that is about to be created.
 
-    Other hidden folders are assumed to belong to libraries, and are not returned to the user.
+    Hidden folders are normally assumed to belong to libraries, and are not returned to the user. If
+    the folder's name comes from the job's own code, this function marks the folder to be returned.
     """
     path = call.path()
     outside_writes.current.use_folder(path)

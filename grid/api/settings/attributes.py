@@ -50,19 +50,13 @@ SIMPLE: Final = (
     types.FunctionType,
     types.BuiltinFunctionType,
 )
-"""The types of value that are sent. They can be compared with an earlier value to detect a
-change.
-"""
+"""Only values of these types are sent, because a change in them can be detected by comparison."""
 _originals: dict[Path, Any] = {}
-"""The value that each attribute had in this worker before the worker applied a calling process's
-value.
-"""
+"""In a worker, the value that each attribute had before the script's value replaced it."""
 
 
 class Target(NamedTuple):
-    """An attribute that the script may assign. In `a.b.c = 1`, `name` is "a" and `rest` is
-    "b.c".
-    """
+    """An attribute that the script may assign. For `a.b.c = 1`, `name` is "a", `rest` is "b.c"."""
 
     name: str
     rest: str

@@ -6,9 +6,9 @@ machine. The pickled arguments of consecutive tasks are collected in a segment. 
 means to end it and begin the next. One or more segments are sent in one message, called a page.
 
 - Pages must arrive in the order of their tasks, so they are sent under the stage's lock.
-- A segment is cut once it reaches `SEGMENT_BYTES`, but never within a task's arguments. The
-  exception is a replay, in which the script is run again after a failure. Recorded results are
-  found by the bytes of their segment, so a map is then cut where the earlier run cut it.
+- A segment is normally cut once it reaches `SEGMENT_BYTES`. A task's arguments are never split.
+- In a replay, which is a rerun of the script after a failure, recorded results are looked up by the
+  bytes of their segment. A replayed map is therefore cut where the earlier run cut it.
 - The first task is sent at once. Later tasks are buffered for up to `flusher.FLUSH_S`.
 - Results stay pickled until the caller reads them. For flow control, the stage reports how many
   bytes were read. This report is called credit, and lets the peer send that many bytes more.
@@ -67,9 +67,12 @@ class Stage(open_stages.Stage):
     ) -> None:
         """Send `function` to the peer and announce the stage.
 
-        `given` holds collections of the arguments, as far as they are known. `ordered` asks for
-        results in the order of the tasks. `kind` is a constant of `segment_format` that says how
-        the arguments are packed.
+        `given` has one iterable per argument of `function`: a map's inputs, or one-item lists with
+        the first submitted call's arguments. They are used only to detect changes that a task would
+        make to its copy of the data, which the caller would not see.
+
+        `ordered` asks for results in the order of the tasks. `kind` is a constant of
+        `segment_format` that says how the arguments are packed.
         """
         fn, self._function_refs, script = session.functions.define(function, given)
         self.session = session
@@ -184,9 +187,7 @@ class Stage(open_stages.Stage):
     # ---- what arrives ----
 
     def on_throttle(self, hold: bool) -> None:
-        """Stop sending pages if `hold` is true, and resume if it is false, as the peer has
-        asked.
-        """
+        """Handle the peer's request to pause sending pages (`hold` is true) or to resume."""
         with self.changed:
             self.held = hold
             self.changed.notify_all()

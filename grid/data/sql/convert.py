@@ -4,9 +4,9 @@ Converting first has three advantages: column types are inferred from all rows r
 the columns of different files are matched by name, and the planner knows the table's size.
 
 The files are divided into shares of about `TASK_BYTES`, and each task converts one share with the
-types that it infers. The script then combines these types into one schema, and tasks whose schema
-differs run again. For example, if one share has only integers in a column and another has floats,
-the first share is converted again with floats.
+types that it infers. The script then combines these types into one schema. Any task that used
+a different schema runs again. For example, if a column has integers in one share and floats in
+another, the first share is converted again with floats.
 
 A large text file is cut at line ends. If a cut may have fallen inside a quoted value, the
 conversion starts again with whole files.

@@ -286,7 +286,8 @@ def _inferred(texts: Any) -> Any:
         pa.date32(),
         *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")),
     ]
-    # Each type is paired with a pattern for values that would cast, but must remain text.
+    # Each type is paired with a pattern. Values that match the pattern must remain text, even if
+    # they could be cast to the type.
     for kind, unless in {
         pa.int64(): _NO_NUMBER,
         pa.float64(): _NO_FLOAT,

@@ -214,8 +214,9 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
                 or original not in listed
                 or _fingerprint(original, size) != _fingerprint(path, size)
             ):
-                # The file is new. The condition excludes a rotated copy whose original has not been
-                # truncated yet, because its lines would be read twice.
+                # The file is new, so read it from the start. The condition above skips a rotated
+                # copy whose original has not been truncated yet. Otherwise the same lines would be
+                # read from both files.
                 found[path] = 0
     for mark in left.values():
         if mark.stamp is None:
@@ -250,7 +251,7 @@ def _list(source: str, single: bool) -> dict[str, os.stat_result]:
         if path.endswith(COMPRESSED):
             raise ValueError(
                 f"{path} is compressed, and a stream reads plain lines: "
-                "name the other files by a pattern"
+                "use a pattern that matches only the uncompressed files"
             )
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(path)

@@ -7,7 +7,7 @@ first, and then the oldest.
 
 A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
 from the store's own eviction) while the job is kept, so only this module can free their space. The
-share of ended jobs is at most half of the store's quota, which always leaves room for running jobs.
+share for ended jobs is at most half of the store's quota, so running jobs always have room.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ starts, as the free space plus the space that ended jobs already take.
 """
 SHARE_BYTES_MIN: Final = 512 << 20
 DISK_SHARE_MIN: Final = 0.1
-"""The share is never below `SHARE_BYTES_MIN` or this fraction of the whole disk, whichever is
-smaller. Without a minimum, a disk that is full of other data would cause even small results to be
-evicted, although that frees almost no space.
+"""The share is never below the smaller of `SHARE_BYTES_MIN` and this fraction of the whole disk.
+
+Without a minimum, even small results would be evicted from a disk that is full of other data,
+although evicting them frees almost no space.
 """
 KEPT_JOBS_MAX: Final = 100_000
 """Each job counts as at least 1 / KEPT_JOBS_MAX of the share. This bounds the number of jobs, and
@@ -53,9 +54,7 @@ NO_ROOM: Final = "disk space was running low"
 
 
 class Retention:
-    """Enforces the time and space limits of an archive. The peer calls `sweep` every few
-    seconds.
-    """
+    """Enforces an archive's time and space limits. The peer calls `sweep` every few seconds."""
 
     def __init__(
         self,
@@ -75,9 +74,7 @@ class Retention:
         self.blob_bytes = stored_bytes(
             store, {blob: None for entry in entries for blob in entry.blobs}
         )
-        """The total size of the archived jobs' files that were stored here when the peer
-        started.
-        """
+        """The total size of the archived jobs' files on this machine, measured at startup."""
         room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
         self.share_bytes = int(
             max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes))

@@ -194,7 +194,7 @@ class HostedJobs:
         return [peer for peer in replica.voters if peer != self.jobs.me]
 
     async def given_up(self) -> None:
-        """Wait until this peer leads no job that has a replica on another peer."""
+        """Wait until every job that this peer still leads has no replica on any other peer."""
         while any(
             run.replica is not None and len(run.replica.voters) > 1
             for run in self.jobs.led.values()
@@ -350,9 +350,7 @@ class HostedJobs:
         return False
 
     def _ended(self, held: HostedJob, replica: Replica, outcome: Outcome, history: bytes) -> None:
-        """Record the job's outcome, which belongs to the branch `history`. Later outcomes are
-        ignored.
-        """
+        """Record the job's outcome from the branch `history`, unless the job already has one."""
         output = held.output
         if output.outcome is not None:
             return
@@ -463,9 +461,7 @@ class HostedJobs:
             helped.remote.handle(peer, message)
 
     def release_unknown(self) -> None:
-        """Release the blobs of every job that has neither a local replica nor a known
-        announcement.
-        """
+        """Release the blobs of jobs for which this peer has no replica and no announcement."""
         for job in self.copy_holder.jobs():
             if self.jobs.board.get(job) is None and self.replicas.get(job) is None:
                 self.copy_holder.release(job, final=False)

@@ -54,12 +54,12 @@ log = logging.getLogger(__name__)
 
 
 def worth_asking(own: Chain, other: Chain) -> bool:
-    """Return whether a certificate issued by the holder of the chain `other` would improve on the
-    chain `own`.
+    """Return whether to ask the peer whose chain is `other` to replace this peer's chain, `own`.
 
-    The new chain must be shorter. The issuer must also be an admin, so that this machine's
-    membership doesn't come to depend on yet another ordinary member. If `own` is longer than a
-    quarter of the limit, however, the issuer may be any member that is allowed to invite.
+    The new chain must be shorter than `own`. The issuer must also be an admin, so that this
+    machine's membership doesn't come to depend on yet another ordinary member. However, if `own` is
+    longer than a quarter of the maximum chain length, the issuer may be any member that is allowed
+    to invite.
     """
     needed = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
     return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & needed)
@@ -96,9 +96,7 @@ class Renewal:
         return Renewed(codec.encode(chain))
 
     async def run(self) -> None:
-        """Extend the membership and look for a shorter chain about once an hour, until
-        cancelled.
-        """
+        """About once an hour, extend the membership if due and look for a shorter chain."""
         pause_s = RENEW_FIRST_S
         while True:
             self._extend()

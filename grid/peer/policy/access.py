@@ -58,8 +58,8 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
-    # Most kinds of Ask only read. The three that change something ("cancel", "forget" and
-    # "fetched") are checked by their handlers.
+    # An Ask is a request about a job, and most kinds change nothing. The three kinds that do
+    # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
     # Any member may need to check a peer's claim to lead a job.
     messages.Survey: Who.MEMBER,
@@ -161,9 +161,7 @@ class Access:
         return policy.trusts(self.membership.certificate, self.own(), spec)
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return whether a peer may run a job. The answer is False for a peer that isn't
-        connected.
-        """
+        """Return whether a peer may run a job, or False if the peer isn't connected."""
         known = self._of(peer)
         return (
             known is not None
@@ -176,7 +174,7 @@ class Access:
         return [peer for peer in peers if self.runs(peer, spec)]
 
     def explain(self, spec: JobSpec) -> list[dict[str, Any]]:
-        """Return reasons for `grid explain` that name the machines that don't run a job.
+        """Return the lines of `grid explain` that say which machines won't run a job, and why.
 
         A machine is named only if its user can fix the cause, by changing a setting or by updating.
         """
@@ -200,9 +198,7 @@ class Access:
         ] + self._left_out(spec)
 
     def _left_out(self, spec: JobSpec) -> list[dict[str, Any]]:
-        """Return reasons for `grid explain` that name the machines that lack features the job
-        needs.
-        """
+        """Return the lines of `grid explain` about machines that lack a feature the job needs."""
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
             if (
@@ -265,13 +261,12 @@ class Access:
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
-        """Return whether a peer works on a running job, which lets it write to grid:// for that
-        job.
+        """Return whether a peer works on a running job, and so may write to grid:// for the job.
 
-        The peer must be the job's leader, or present in `grants` a chain of signed task assignments
-        that starts at one of the job's leaders. Raises NoAnswer if this peer can't decide yet,
-        because an announcement of the job or of a new leader may still be in transit. The writer
-        then asks again.
+        The peer must either be the job's leader or have been given tasks. In the second case,
+        `grants` must be a chain of signed task assignments that starts at one of the job's leaders.
+        Raises NoAnswer if this peer can't decide yet, because an announcement of the job or of a
+        new leader may still be in transit. The requesting peer then asks again.
         """
         if not job:
             return False
@@ -295,8 +290,8 @@ class Access:
     def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
         """Raise ControlError unless the member `by` may cancel the job.
 
-        A member with the role to submit may cancel its owner's jobs. With `force`, an admin may
-        cancel any job.
+        A member with the role to submit may cancel a job if the member and the job belong to the
+        same user. With `force`, an admin may cancel any job.
         """
         known = self._of(by)
         if known is None:

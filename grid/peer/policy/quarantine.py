@@ -33,8 +33,8 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""The number of findings that are kept for the jobs of this peer's owner. The same number is kept
-for all other owners together. All findings typically take 100 KB, and at most 2.5 MB.
+"""The most findings that are kept for the jobs of this peer's owner. The same limit applies to the
+jobs of all other owners combined. In total, the findings typically take 100 KB, and at most 2.5 MB.
 """
 log = logging.getLogger(__name__)
 
@@ -109,9 +109,7 @@ class Quarantine:
             self._post(peer, self._kept[finding.owner, finding.peer][1])
 
     def _keep(self, evidence: Evidence) -> bool:
-        """Verify evidence and store its finding. Return False if it is redundant or over the
-        limit.
-        """
+        """Verify evidence and store its finding. Return False for a duplicate or if out of room."""
         now_s, owner = self._wall_s(), self._membership.owner
         finding = check_evidence(
             evidence, lambda chain: self._membership.check(chain, now_s), now_s

@@ -63,8 +63,8 @@ class TrustList:
             lambda data: msgspec.json.decode(data, type=dict[str, dict[str, str]]),
         )
         if saved is None and existed:
-            # The file was damaged, so save an empty list. With no file, the next start would fall
-            # back to `initial`, which the user may have chosen not to trust.
+            # The file was damaged, so save an empty list. If there were no file, the next start
+            # would trust the defaults in `initial`, which the user may have removed on purpose.
             saved = {self._grid: {}}
             write_file(path, json.dumps(saved).encode())
         self._set((saved or {}).get(self._grid, initial))

@@ -52,9 +52,7 @@ class Done(NamedTuple):
     lo: int
     hi: int
     first: int
-    """The number of the task that produced the first value in `result`. It can be less than
-    `lo`.
-    """
+    """The task that produced the first value in `result`. Its number can be less than `lo`."""
     result: Where
     peer: bytes
     elapsed_us: int
@@ -81,9 +79,10 @@ class Names:
     """The numbers by which the tables of one job refer to blobs and peers.
 
     A blob is listed with its size and the peers that held it. Copies of a `StageRecord` can share
-    this object, because existing numbers normally never change. Only a checkpoint (a saved state of
-    the script) removes unused blobs. That is safe because only a replay uses copies, and a
-    checkpoint ends the replay.
+    this object, because existing numbers normally never change. The exception is a checkpoint (a
+    saved state of the script), which removes unused blobs from this object. The removal can't
+    affect those copies, because they are used only during a replay, and a checkpoint ends the
+    replay.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
@@ -312,9 +311,7 @@ class StageRecord:
 
     @property
     def queues(self) -> bool:
-        """True if the script receives this stage's results as they finish, which gives them
-        turns.
-        """
+        """True if the stage is unordered, which means that its results are assigned turns."""
         return self.parent is None and not self.ordered
 
     @property

@@ -151,9 +151,7 @@ class Replayer:
         nursery.start_soon(self._end_grace)
 
     async def prepare(self) -> None:
-        """Fetch the recorded arguments that matching will need. Call this before the script
-        starts.
-        """
+        """Fetch the recorded arguments that matching will need, before the script starts."""
         if self._copies is None:
             return
         async with trio.open_nursery() as nursery:
@@ -329,8 +327,8 @@ class Replayer:
         needed = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
-        # Count the references before checking that the blobs exist, so that none is deleted after
-        # the check.
+        # Register the tasks' references to the blobs before checking that the blobs exist.
+        # Otherwise a blob could be deleted as unused right after the check.
         for at, blob in stored:
             self._counts.add(blob.blob, (stage.index, reuse.lo + at))
         try:
@@ -421,9 +419,7 @@ class Replayer:
         self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
-        """Return the tasks that are waiting for a recorded result or for a comparison of
-        arguments.
-        """
+        """Return the tasks that wait for a recorded result or for a comparison of arguments."""
         comparing = [
             TaskRange(one.stage.index, one.first, one.first + one.count)
             for one in self._comparing.values()
@@ -460,9 +456,7 @@ class Replayer:
     # ---- waiting ----
 
     def held(self) -> list[TaskRange]:
-        """Return the unsettled tasks that the replay holds back. They must not be treated as
-        lost.
-        """
+        """Return the unsettled tasks that the replay delays, which must not be treated as lost."""
         return [*self._busy(), *(self._later or ())]
 
     async def _end_grace(self) -> None:

@@ -9,10 +9,10 @@ a stage (the tasks of one `map` or one function) has no queued tasks left, a pee
   more, we can't tell which are running, so they all become late when the peer finishes no task
   within the time limit.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
-  transfer may take longer than running the task again. The leader's own idle slots then run the
-  tasks whose results would arrive last.
-- A task runs on at most two peers, and possibly on the leader in addition. The leader is exempt
-  because two other peers may both still be waiting for arguments that the leader already has.
+  transfer may take longer than running the task again. The leader's own idle slots then run such
+  tasks again, starting with those whose results would arrive last.
+- A task runs on at most two peers besides the leader. The leader may always start a third copy,
+  because the two other peers may both still be waiting for arguments that the leader already has.
 - A task with side effects (`pure=False`) is never copied. Neither is a task that waits for other
   tasks that it has started.
 - The first result counts. The peer that is still running the task is asked to drop it at that
@@ -185,7 +185,8 @@ class Speculator:
         arrivals: Sequence[Arrival],
     ) -> Iterator[tuple[float, PeerId, TaskRange]]:
         """Yield the late tasks that could be copied if two peers did not already have them."""
-        # Given no tables, `_not_to_copy` returns only the tasks that wait for other tasks.
+        # Called with an empty list, `_not_to_copy` returns only the tasks that wait for other
+        # tasks.
         barred = self._not_to_copy([])
         for index, ranges in self._runner.held().items():
             barred[index].update(ranges)
@@ -203,8 +204,8 @@ class Speculator:
     def _not_to_copy(self, tables: Iterable[Mapping[int, RangeSet]]) -> defaultdict[int, RangeSet]:
         """Return the tasks that must not be copied, by stage.
 
-        These are the tasks that appear in two of the peers' `tables`, or that wait for calls of
-        their own.
+        Each of `tables` lists the tasks that one peer holds. A task must not be copied if it
+        appears in two tables, or if it is waiting for other tasks that it has started.
         """
         never: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)
@@ -252,9 +253,7 @@ class Speculator:
         return peer in self._stalled or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
 
     def typical_s(self, stage: int) -> float:
-        """Return the median duration of the stage's tasks on all peers, or 0 if none has
-        finished.
-        """
+        """Return the median duration of the stage's tasks, or 0 if no task has finished."""
         return self._duration_s(stage) if stage in self._durations else 0.0
 
     def _duration_s(self, stage: int) -> float:

@@ -33,9 +33,10 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 number.
 """
 GROUPS_MAX: Final = 4096
-"""The maximum number of groups of vouching peers that are recorded in full. For any further group,
-only its first peer is recorded. That is safe, because the job then fails as soon as that one peer
-is caught lying, instead of the whole group.
+"""The maximum number of groups of vouching peers that are recorded in full.
+
+For any further group, only its first peer is recorded. This errs on the safe side: the job fails as
+soon as that one peer is caught lying, whereas normally all peers of the group must be caught.
 """
 TOLD_MAX: Final = 20
 """The maximum number of notices about functions that one leader writes. The limit is needed because
@@ -75,8 +76,8 @@ class Account:
         self._fail = fail
 
     def enter(self, function: str, decisions: Sequence[Decision]) -> bool:
-        """Record decisions on tasks of `function`. Return False if their results must not be
-        used.
+        """Record the outcomes of verifying tasks of `function`. Return False if the results of
+        those tasks must not be used.
         """
         for task, ruling, _, liars in decisions:
             witnesses = tuple(sorted({vote.peer for vote in ruling.witnesses}))

@@ -76,8 +76,8 @@ def explain(right: bytes, other: bytes) -> str:
         return FILES
     if ours == theirs and HEAD.unpack_from(right)[-1]:
         return CLASSES
-    # Here the values are the same, but one pickle refers twice to a single object where the other
-    # pickle has two equal objects. That difference is harmless.
+    # In this case both pickles hold the same values, but one refers twice to a single object where
+    # the other has two equal objects. That difference is harmless.
     if our_gets != their_gets and {*ours} == {*theirs}:
         return ORDER
     if ours == theirs:

@@ -19,9 +19,7 @@ unlikely to be resumed.
 
 
 class Partials:
-    """The interrupted downloads of one blob store. All sizes are rounded up to whole disk
-    blocks.
-    """
+    """The interrupted downloads of one blob store. Sizes are rounded up to whole disk blocks."""
 
     def __init__(self, layout: Layout, disk: Disk, now_s: float) -> None:
         self._layout = layout
@@ -45,9 +43,7 @@ class Partials:
         return self._sizes.pop(blob, 0)
 
     def leave(self, blob: BlobId, size: int) -> None:
-        """Record that the download of `blob` was interrupted and has left a file of `size`
-        bytes.
-        """
+        """Record that an interrupted download of `blob` has left a file of `size` bytes."""
         self._sizes[blob] = size
 
     def free(self, wanted: int) -> int:

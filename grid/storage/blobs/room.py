@@ -1,6 +1,6 @@
 """Keeps the blob store, a peer's cache of files named by their hashes, within its disk quota.
 
-The store reserves space before it writes a file. If the quota would be exceeded, `Room` first has
+The store reserves space before it writes a file. If the quota would be exceeded, `Room` first makes
 the store delete data that is not needed. A reservation never raises `used_bytes` above
 `quota_bytes`. Every reservation either becomes the space of a stored file or is released.
 """

@@ -4,7 +4,7 @@ A blob is a file named by the hash of its content, and is transferred in chunks 
 peer can ask for:
 
 - a range of a blob that is in this peer's store;
-- a chunk that has already arrived of a blob that this peer is still downloading;
+- a chunk of a blob that this peer is still downloading, if that chunk has already arrived;
 - the list of a blob's chunk hashes;
 - a blob's status: which of its chunks this peer has, and which other peers are downloading it.
 
@@ -68,7 +68,7 @@ class BlobServer:
         request is invalid.
 
         `name` is a blob id with an optional suffix. HASH_LIST_SUFFIX selects the list of chunk
-        hashes instead of the content. CHECKED_SUFFIX has this peer verify the range before it is
+        hashes instead of the content. CHECKED_SUFFIX makes this peer verify the range before it is
         returned.
         """
         try:

@@ -6,7 +6,7 @@ has a time limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. B
 sends results, collects the tasks' files and output, and restores the process's settings.
 
 Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
-it shares with the daemon. If the worker crashes, the daemon reads there which task was running. The
+it shares with the daemon. After a crash, the cell shows the daemon which task was running. The
 cell holds four integers: the running task's index or -1, its start time, the bundle's number, and
 the index of the last task that ran.
 """
@@ -170,8 +170,8 @@ class TaskLoop:
                 step, one_at_a_time = 1, True
             if count and reporter.take_prints(reporter.last - count + 1):
                 step, one_at_a_time = 1, True
-            # After the last task, return without restoring the process's settings. `run` sends the
-            # last result first, so that the result is not delayed.
+            # After the last task, return without restoring the process's settings. `run` restores
+            # them after it has sent the last result, so that the result is not delayed.
             if reporter.last + 1 == run.hi:
                 return
             if count and self._tidy.due:

@@ -54,9 +54,7 @@ because it may be a URL with a password.
 
 
 def requirements(lock_text: str) -> list[str]:
-    """Return a lock's requirements, one per string. Raises EnvironmentFailed for any other
-    content.
-    """
+    """Return a lock's requirements. Raises EnvironmentFailed if the lock contains anything else."""
     lines = [" ".join(line.split()) for line in lock_text.replace("\\\n", " ").splitlines()]
     lines = [line for line in lines if line and not line.startswith("#")]
     for line in lines:
@@ -223,8 +221,8 @@ def _listing(venv: Path) -> dict[str, tuple[int, int]]:
 def _sensitive_entries(venv: Path) -> dict[str, object]:
     """Return the state of an environment's links, special files and `pyvenv.cfg`.
 
-    These entries decide which of the machine's files a sandbox with this environment can see, so
-    packages must not change them.
+    These entries decide which of the machine's files are visible in a sandbox that uses the
+    environment, so packages must not change them.
     """
     plain = stat.S_IFREG, stat.S_IFDIR
     return {

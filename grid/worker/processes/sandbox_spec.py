@@ -87,8 +87,8 @@ class SandboxSpec:
         temporary = self.folder / "work" / ".tmp"
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
-        # `environment.path` is an explicit import path. Only a process of this machine's own user
-        # can supply one, so we trust the folders in it.
+        # `environment.path` lists folders to import from. Only a process of this machine's own user
+        # can supply such a list, so we trust those folders.
         if environment.path:
             programs = [environment.python]
             imported = [

@@ -91,11 +91,10 @@ class StealPolicy:
             self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """Raise the limit on the backoff to `most_s`, as a peer asked when it refused a request for
-        tasks.
+        """Raise the maximum backoff for `job` to `most_s`, a value that came with a refusal.
 
-        Only the job's leader may raise the limit, so the call does nothing if another peer was
-        asked.
+        Only the job's leader may raise the maximum, so this does nothing if the refused request
+        went to another peer.
         """
         source = self._sources.get(job)
         if source is not None and source.asked_leader:

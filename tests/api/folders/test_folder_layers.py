@@ -1,5 +1,6 @@
-"""A worker's folder follows its caller's through any changes, at a cost that depends on the changes
-alone.
+"""Tests that a worker's folder is kept in sync with the calling process's folder.
+
+The cost of a sync must depend only on the changes, and not on the size of the folder.
 """
 
 from __future__ import annotations

@@ -46,7 +46,8 @@ def postgres() -> Iterator[Server]:
         pytest.skip(
             "PostgreSQL's server is not installed: no initdb on PATH or in /usr/lib/postgresql"
         )
-    user = "nobody" if os.geteuid() == 0 else None  # it refuses to run as root
+    # PostgreSQL refuses to run as root.
+    user = "nobody" if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory() as folder, socket.socket() as reserved:
         reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         reserved.bind(("127.0.0.1", 0))
@@ -85,7 +86,7 @@ def postgres() -> Iterator[Server]:
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """The working folder, empty, on a machine that is on no grid."""
+    """Change to an empty working folder, on a machine that has not joined a grid."""
     for name, value in {
         "GRID_IN_PROCESS": "1",
         "GRID_HOME": str(tmp_path / "home"),

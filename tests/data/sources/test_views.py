@@ -1,5 +1,7 @@
-"""Views: each has its own tables, other machines can use them, and no password leaves its
-machine.
+"""Tests SQL views.
+
+Each view has its own tables, and other machines can use the view. A password never leaves the
+machine that stores it.
 """
 
 from __future__ import annotations
@@ -88,7 +90,8 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(
     for path in (
         path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))
     ):
-        with contextlib.suppress(OSError):  # a socket, a folder, or gone
+        # The path may be a socket or a folder, or may have been deleted.
+        with contextlib.suppress(OSError):
             holding += [path] * (b"sesame" in path.read_bytes())
     assert holding == [first.home / "secrets" / "shop"]
     runs(second("view", "drop", "total"), "")

@@ -1,4 +1,7 @@
-"""Files that tasks store are read anywhere, whole or in parts, and outlive their holders."""
+"""Tests files that tasks store.
+
+Any machine can read such a file, whole or in parts, even after the peers that held it have died.
+"""
 
 from __future__ import annotations
 
@@ -263,7 +266,7 @@ def mortal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
 
 
 def copies(job: Watched, which: str) -> list[list[Path]]:
-    """The files of each blob of a stage."""
+    """Return the paths of the copies of each file that the group of tasks `which` has stored."""
     names = [
         Path("blobs", blob[:2], blob[2:])
         for blob in Path(f"{job.diary.path}.{which}").read_text().split()
@@ -274,7 +277,7 @@ def copies(job: Watched, which: str) -> list[list[Path]]:
 
 
 def shuffled(peers: list[Peer]) -> Watched:
-    """A job whose first stage's files are discarded; those of its second one have two copies."""
+    """Return a job that has discarded its first map's files, and has two copies of its second's."""
     revive(peers)
     job = submit(peers[0], peers, SHUFFLE)
     job.gate.open(1)
@@ -322,7 +325,8 @@ def test_all_holders_of_a_file_die(grid: Grid) -> None:
     victims = [peer for peer in job.peers if peer.home in holders]
     for peer in victims:
         assert peer.process is not None
-        # or the second would be copied from when the first dies
+        # Pause all holders first. Otherwise, when one holder dies, the grid would make a new copy
+        # from the other.
         peer.process.send_signal(signal.SIGSTOP)
     for peer in victims:
         peer.kill()

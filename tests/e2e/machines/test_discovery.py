@@ -1,4 +1,4 @@
-"""Peers that come back to other addresses than those they knew each other by."""
+"""Tests that peers find each other again after their addresses have changed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_all_have_new_addresses_after_a_power_cut(
 
 
 def test_copies_of_one_machine_find_each_other(cables: Cables, tmp_path: Path) -> None:
-    """Nobody else is there to notice them."""
+    """Two clones of a machine detect each other, even if no third peer is there to notice them."""
     with Grid(tmp_path) as grid:
         original, copy = cables.plug(grid.home(), 0, listen=ANYWHERE), grid.home()
         original.stop()

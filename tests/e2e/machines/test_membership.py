@@ -1,5 +1,7 @@
-"""Peers come, go, and see each other; invites and homes that can't be used; strangers at both
-ports.
+"""Tests how peers join and leave a grid, and how they list each other.
+
+Also tests unusable invites and homes (data folders), and non-members that contact a peer's TCP and
+UDP ports.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ pytestmark = pytest.mark.real
 
 
 def alive(peer: Peer) -> set[str]:
-    """Ids of the peers that this one lists as alive."""
+    """Return the ids of the peers that `peer` lists as alive."""
     return {row["id"] for row in peer.status()["peers"] if row["state"] == "alive"}
 
 
 def fails(peer: Peer, *words: str, status: int) -> str:
-    """Run a command that must fail with this status and one line on stderr; returns the line."""
+    """Run a command that must fail with `status` and one line on stderr. Return that line."""
     done = peer(*words)
     assert done.status == status, done
     assert done.out == ""
@@ -66,7 +68,8 @@ def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None
     for peer in (second, third, fourth):
         until(lambda peer=peer: alive(peer) >= survivors, f"{peer.home.name} sees the survivors")  # type: ignore[misc]
     until(lambda: first.id not in alive(fourth), "the founder is not alive any more")
-    fifth = grid.home().start(issued_by_the_founder)  # its first address is dead; any member admits
+    # The invite's first address is dead, but any member can admit the new machine.
+    fifth = grid.home().start(issued_by_the_founder)
     until(lambda: alive(fifth) >= survivors, "the invite outlives who made it")
 
 
@@ -105,10 +108,11 @@ def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     addresses = [peer.address for peer in peers]
     for peer in peers:
         peer.kill()
-    (peers[1].home / "workspaces" / "ab" / "code").mkdir(parents=True)  # killed while it helped
+    # This is the folder that a peer leaves behind if it is killed while running tasks.
+    (peers[1].home / "workspaces" / "ab" / "code").mkdir(parents=True)
     for peer in peers:
         peer.start()
-    # port 0 means a free one, the same each time
+    # Port 0 selects a free port, and a restarted peer reuses that port.
     assert [peer.address for peer in peers] == addresses
     until(lambda: all(len(alive(peer)) == 2 for peer in peers), "both are back")
     assert not (peers[1].home / "workspaces" / "ab").exists()
@@ -227,14 +231,16 @@ def test_commands_without_a_peer(grid: Grid) -> None:
 
 @pytest.mark.long
 def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> None:
-    """Strangers get nothing, cost nothing that lasts, and harm nobody."""
+    """Non-members get no data, tie up no resources for long, and don't disturb the members."""
     address = three[1].address
-    idle = [socket.create_connection(address) for _ in range(300)]  # half-open: never say a word
+    # These connections stay open but never send anything.
+    idle = [socket.create_connection(address) for _ in range(300)]
     try:
         for length in (1, 16, 4096, 1 << 20):
             with socket.create_connection(address) as stream:
                 stream.settimeout(10)
-                with contextlib.suppress(ConnectionError):  # cut off in mid-sentence
+                # The peer may close the connection while we are still sending.
+                with contextlib.suppress(ConnectionError):
                     stream.sendall(secrets.token_bytes(length))
                     while stream.recv(1 << 16):  # the other end closes; a time-out fails the test
                         pass

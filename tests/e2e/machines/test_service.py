@@ -1,4 +1,4 @@
-"""A peer that starts with its machine: systemd is played by two small programs."""
+"""Tests a peer that runs as a service and starts at boot. Two small programs imitate systemd."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
         assert "sudo loginctl enable-linger" in done.err
         (unit,) = (tmp_path / "config/systemd/user").iterdir()
         until(lambda: len(first.status()["peers"]) == 2, "it has joined")
-        # its service makes no new invite: it would be in the journal
+        # The service creates no new invite, because the invite would appear in systemd's journal.
         grid.home().start(done.out.partition("<<<")[2].strip())
         assert "grid1" not in unit.read_text() + journal.read_text()
         if shutil.which("systemd-analyze"):

@@ -1,5 +1,6 @@
-"""What a script's user reads when a task fails: what plain Python would have printed, under `python
-job.py` and `grid submit`.
+"""Tests that the user sees the same error for a failed task as plain Python would print.
+
+This must hold under both `python job.py` and `grid submit`.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ ENDS = {
 
 
 def plain(folder: Path, script: str) -> Done:
-    """What plain Python makes of it, with its own `map`."""
+    """Run the script in plain Python, with the built-in `map` instead of the grid's."""
     (folder / "plain.py").write_text(script)
     done = subprocess.run(
         [sys.executable, "plain.py"],
@@ -78,7 +79,7 @@ def plain(folder: Path, script: str) -> Done:
 
 
 def lines(text: str, folder: Path) -> list[str]:
-    """What was told, wherever the files lie, without what `grid submit` says of itself."""
+    """Return the lines of `text`, without the `folder` prefix and `grid submit`'s own messages."""
     return [
         line
         for line in text.replace(f"{folder}{os.sep}", "").splitlines()

@@ -1,7 +1,8 @@
-"""Two peers, of which either dies: the other goes on alone, unless the job was submitted with
---strict.
+"""Tests a grid of two peers in which one peer dies.
 
-Each peer leads a job when one of them dies: one job loses its leader, the other its helper.
+The survivor continues alone, unless the job was submitted with --strict. Each peer leads one job
+(runs its script) and runs tasks for the other peer's job. A death therefore costs one job its
+leader, and the other job a worker machine.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ OUT = printed(COUNT)
 
 
 def under_way(peers: list[Peer], *options: str) -> list[Watched]:
-    """A job led by each, a part of it done."""
+    """Start one job on each peer, and return the jobs once they are partly done."""
     can_come_back(peers)
     jobs = [submit(peer, peers, steady(COUNT), *options) for peer in peers]
     for job in jobs:
@@ -47,7 +48,9 @@ def test_outcome_that_was_told_outlives_who_told_it(grid: Grid) -> None:
     job = submit(dies, peers, steady(20), "--alone-after", "1s")
     job.gate.open()
     assert ask(dies, "wait", job=job.id, timeout_s=None)["exit_code"] == 0
-    dies.kill()  # at once: before it has told the other that the outcome is on both disks
+    # Kill the peer at once, before it has reported to the survivor that both have stored the
+    # outcome.
+    dies.kill()
     assert job.ends(printed(20), 20)["leader"]
     assert job.stdout(stays) == printed(20)
 

@@ -1,6 +1,4 @@
-"""The journal on a machine that crashes, loses power, fills up, and on a disk that fails or
-rots.
-"""
+"""Tests the journal under crashes, power cuts, full disks, I/O errors and corrupted data."""
 
 from __future__ import annotations
 
@@ -47,7 +45,7 @@ LIFE: tuple[tuple[Record, ...], ...] = (
 
 
 async def live(world: World) -> None:
-    """A short life that meets every point."""
+    """Run a short workload that reaches every crash point in the journal's code."""
     await world.start()
     for records in LIFE:
         if world.journal is None:
@@ -62,9 +60,7 @@ async def live(world: World) -> None:
 async def test_a_crash_at_every_point_loses_nothing_acknowledged(
     folder: Path, autojump_clock: object, point: str, lost: str
 ) -> None:
-    """At the first, second, … time that the point is met, until a life passes without meeting it
-    again.
-    """
+    """Crash at the first visit to a crash point, then at the second, and so on for all visits."""
     times = 0
     while True:
         times += 1
@@ -106,7 +102,7 @@ async def test_random_lives(folder: Path, autojump_clock: object, seed: int) -> 
 
 
 async def small_journal(folder: Path, disk: MemoryDisk) -> Content:
-    """What was acknowledged. The process was killed, nothing lost."""
+    """Write a small journal as a killed process leaves it, and return the acknowledged content."""
     journal = await Journal.create(folder, INFO, disk)
     records: tuple[Record, ...] = (
         HardState(3, OTHER),
@@ -122,7 +118,7 @@ async def small_journal(folder: Path, disk: MemoryDisk) -> Content:
 
 
 async def opened(folder: Path, disk: MemoryDisk) -> Content | None:
-    """What is found, or None if damage is reported; the disk is as before."""
+    """Return the journal's content, or None if it is reported as damaged. The disk is unchanged."""
     names = dict(disk.names)
     contents = {path: disk.content(path) for path in names}
     try:
@@ -163,7 +159,7 @@ async def test_every_flip_in_the_mark_is_survived(folder: Path, disk: MemoryDisk
 async def test_a_truncated_log_is_damage_a_torn_write_is_cut(
     folder: Path, disk: MemoryDisk
 ) -> None:
-    """What was synced may not be missing; what was not may end anywhere."""
+    """Missing data counts as damage if it had been synced. Unsynced data may end at any byte."""
     acknowledged = await small_journal(folder, disk)
     log = folder / "log"
     content = disk.content(log)
@@ -250,8 +246,9 @@ async def test_a_replica_stands_still_until_its_disk_takes_what_it_writes(
 async def test_after_a_failed_fsync_nothing_in_the_page_cache_is_believed(
     world: World, folder: Path, autojump_clock: object
 ) -> None:
-    """The unacknowledged entry can be read and was never written: once `open` tells of it, it must
-    last.
+    """After a failed fsync, an entry may be readable from the page cache but missing on disk.
+
+    If `open` returns such an entry, the entry must be durable from then on.
     """
     await world.start()
     assert await world.write(HardState(1, ME))

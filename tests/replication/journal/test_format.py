@@ -1,4 +1,4 @@
-"""The framing alone: every cut, every flip, every order in which sectors may arrive."""
+"""Tests the journal's framing under truncation, flipped bits and reordered sector writes."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def test_a_frame_of_another_file_is_damage() -> None:
 
 
 def test_a_payload_that_looks_like_a_later_frame_is_no_proof_of_one() -> None:
-    """A user's bytes must not turn a torn tail into damage."""
+    """User data that resembles a frame must not make an incomplete last write look like damage."""
     forged = b"".join(written(PAYLOADS))
     first, second = written([b"a" * 8, bytes([1]) * SECTOR_BYTES * 2 + forged])
     cut = (len(first) // SECTOR_BYTES + 1) * SECTOR_BYTES

@@ -1,1 +1,1 @@
-"""The consensus core."""
+"""Tests of the Raft consensus algorithm."""

@@ -1,4 +1,8 @@
-"""Chapter 4: changes of members, each rule with its test."""
+"""Tests Raft's rules for changing the members of a group.
+
+Quotations and section numbers are from Diego Ongaro's dissertation, "Consensus: Bridging Theory and
+Practice". C_new is the log entry with the new configuration (set of members).
+"""
 
 from __future__ import annotations
 
@@ -89,8 +93,9 @@ def test_next_change_waits_for_the_last() -> None:
 
 
 def test_no_change_before_an_own_entry_is_committed() -> None:
-    """The correction of July 2015: a leader must not append C_new until it has committed an entry
-    of its own term.
+    """A leader must not append C_new until it has committed an entry of its own term.
+
+    Ongaro added this rule in a correction of July 2015.
     """
     cluster = led(5)
     cluster.crash(node(1))
@@ -135,8 +140,8 @@ def test_entries_are_taken_from_a_leader_outside_the_configuration() -> None:
 
 def test_vote_for_a_candidate_outside_the_configuration() -> None:
     """ "A server also grants its vote to a candidate that is not part of the server's latest
-    configuration" (4.1); and who is no voter by its own configuration votes when asked, for the
-    candidate knows better.
+    configuration" (4.1). A server also votes if its own configuration doesn't list it as a voter,
+    because the candidate's configuration may be newer.
     """
     cluster = led(2, learners=1)
     cluster.now_s += 3
@@ -147,8 +152,9 @@ def test_vote_for_a_candidate_outside_the_configuration() -> None:
 
 
 def test_newcomer_gets_the_log_before_it_counts() -> None:
-    """ "a new server joins the cluster as a non-voting member" (4.2.1); who has not caught up is
-    not made a voter.
+    """Section 4.2.1 says that "a new server joins the cluster as a non-voting member".
+
+    The server is not made a voter until it has caught up.
     """
     cluster = led()
     cluster.add(node(4))
@@ -290,9 +296,12 @@ def test_group_shrinks_to_one_and_grows_again() -> None:
 
 
 def overlapping_changes(kind: type[Raft]) -> tuple[Cluster, fx.Why | None]:
-    """The schedule of the correction. n1 adds n5, which only n1 and n5 hear of; n2, elected by the
-    old four, removes n1, which only n3 hears of; then n1 stands with n4 and n5, a majority of its
-    five.
+    """Run the scenario from Ongaro's correction of July 2015, in which two changes overlap.
+
+    1. n1 adds n5, but only n1 and n5 receive that change.
+    2. n2 is elected under the old configuration of four. It removes n1, but only n3 receives that
+       change.
+    3. n1 starts an election with the support of n4 and n5, which is a majority of its five members.
     """
     cluster = Cluster(kind=kind).found(4, learners=1)
     cluster.stabilize()
@@ -328,7 +337,7 @@ def test_overlapping_changes_are_prevented() -> None:
 def test_overlapping_changes_lose_committed_entries_without_the_rule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Why: two majorities that don't meet, and the checker sees what it costs."""
+    """Without the rule from the correction, two disjoint majorities form and entries are lost."""
     with pytest.raises(Violation, match="members change before"):
         overlapping_changes(ChangesBeforeNoop)
     monkeypatch.setattr(Cluster, "rules", False)

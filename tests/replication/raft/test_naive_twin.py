@@ -1,5 +1,7 @@
-"""Every member of random groups is followed by a naive twin that reads the same messages; they must
-never differ.
+"""Compares our Raft with a simple reference implementation, in random simulations.
+
+Each member of a group has a twin, an instance of the reference implementation that receives the
+same messages. A member and its twin must never differ.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ CHAOS = Chaos(
 
 
 class Twins:
-    """The twins of a world's members, and the comparison after each step."""
+    """Holds a twin for each member of a simulation, and compares each pair after every step."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -113,7 +115,7 @@ def test_twin_agrees_on_random_schedules(block: int) -> None:
 
 
 def test_twin_notices_a_bug() -> None:
-    """A member that counts copies of earlier terms' entries parts from its twin."""
+    """A member that wrongly commits earlier terms' entries by counting replicas is detected."""
 
     def run(seeds: int) -> None:
         for seed in range(seeds):
@@ -126,4 +128,4 @@ def test_twin_notices_a_bug() -> None:
 
 
 class SmallCommitsOldTerms(CommitsOldTerms, SmallRaft):
-    """The bug, with batches small enough to show it."""
+    """A Raft with the bug, and with batches that are small enough to trigger it."""

@@ -1,5 +1,8 @@
-"""A helper goes over to another leader: what runs goes on, what is finished is offered, what is
-declared in another way goes.
+"""Tests how a helper, a peer that runs a job's tasks, switches to the job's new leader.
+
+Running tasks continue, and finished results are offered to the new leader. Tasks that the restarted
+script declares differently are dropped. The tests also call the helper a thief, because it gets its
+tasks by work stealing.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ OTHER_FUNCTION = b"another function"
 
 
 class Handover:
-    """A helper, its leader, and the one that comes after it."""
+    """A helper, its first leader, and the second leader that takes over."""
 
     def __init__(self, nursery: trio.Nursery, folder: Path) -> None:
         self.first = Team(nursery, folder / "1", thieves=2)
@@ -53,17 +56,17 @@ class Handover:
             team.open()
 
     async def page(self, *sizes: int) -> None:
-        """The first leader declares these; the thief gets some half of them."""
+        """Have the first leader declare batches of these sizes. The helper takes about half."""
         self.first.page(*sizes)
         await self.first.steal(self.thief)
         await self.first.deliver()
 
     def over(self, helper: Helper | None = None) -> None:
-        """The helper hears of the second leader."""
+        """Notify the helper of the second leader."""
         (helper or self.thief).remote.follow(OTHER.id, b"", 2)
 
     def report(self, lo: int, hi: int) -> None:
-        """As if a worker had finished these."""
+        """Report the tasks [lo, hi) as if a worker had finished them."""
         self.thief.runner.queue.remove(0, lo, hi)
         self.thief.remote.result(0, lo, hi, result_bytes(lo, hi), 10)
 
@@ -74,7 +77,7 @@ class Handover:
         return batch
 
     async def deliver(self) -> None:
-        """What the thief and the second leader have for each other."""
+        """Deliver the pending messages between the helper and the second leader."""
         while self.thief.outgoing.sent or self.second.outgoing.sent:
             sent, self.thief.outgoing.sent = self.thief.outgoing.sent, []
             for to, message in sent:
@@ -135,7 +138,9 @@ async def test_what_no_leader_acknowledged_is_offered_to_the_next(job: Handover)
 
 
 async def test_batches_that_went_to_nobody_reach_the_next_leader_as_one(job: Handover) -> None:
-    """Else what a helper finished while nobody led trickles in, and dies with it meanwhile."""
+    """Otherwise results from the leaderless period arrive slowly, and are lost if the helper
+    dies.
+    """
     await job.page(100, 100)
     for at in range(100, 180, 2):
         job.report(at, at + 2)
@@ -310,7 +315,7 @@ async def test_range_that_is_here_already_is_not_queued_twice(job: Handover) -> 
     job.report(5, 7)
     job.over()
     job.second.page(5, 5)
-    # it doesn't know yet what is held here
+    # The second leader doesn't know yet which tasks the helper holds.
     answer = await job.second.helpers.steal(job.thief.id, job.thief.remote.ask(1))
     assert isinstance(answer, Give)
     assert await job.thief.remote.take(OTHER.id, answer) == 5
@@ -373,7 +378,7 @@ async def test_grant_of_the_earlier_leader_comes_too_late(job: Handover) -> None
 
 
 async def running(job: Handover) -> FakeChild:
-    """A worker of the thief that has a bundle."""
+    """Return a worker process of the helper that has been given a batch of tasks."""
     job.thief.place.slots.total = 1
     for _ in range(2):
         job.thief.place.slots.fill()

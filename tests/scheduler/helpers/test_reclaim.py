@@ -1,4 +1,4 @@
-"""A leader whose slots are free takes queued ranges back from its thieves."""
+"""Tests that an idle leader takes queued tasks back from the peers that stole them (thieves)."""
 
 from __future__ import annotations
 
@@ -18,9 +18,7 @@ from tests.doubles.team import Team
 
 
 async def thief_with(team: Team, *sizes: int) -> None:
-    """The first helper took about half of a stage, and said so; then the leader's own queue is
-    emptied into it.
-    """
+    """Let the first helper steal and acknowledge about half of the tasks, and then all the rest."""
     helper = team.thieves[0]
     team.open()
     team.page(*sizes)
@@ -133,7 +131,7 @@ async def test_leader_whose_own_workers_have_all_that_is_left_wants_nothing(
 async def test_tasks_whose_arguments_are_on_their_way_come_back_if_the_leader_can_run_them(
     tmp_path: Path, nursery: Any, tags: tuple[str, ...]
 ) -> None:
-    """A slow link: the leader's slots are free again before the thief has anything to run."""
+    """Over a slow link, the leader becomes idle before the thief has received any arguments."""
     team = Team(nursery, tmp_path, slots=0)
     thief = team.thieves[0]
     arrive = trio.Event()

@@ -119,7 +119,7 @@ class Led(World):
 
 
 class Job:
-    """One job under one leader after the other."""
+    """A job that has several leaders in succession."""
 
     def __init__(self, nursery: trio.Nursery, folder: Path) -> None:
         self.job_state = JobState()
@@ -137,7 +137,7 @@ class Job:
         return Led(self._nursery, folder, job_state, copies)
 
     def next(self, led: Led, copies: Any = None) -> Led:
-        """The leader is gone; another has its log."""
+        """Replace the leader `led` with a new leader that has the same log."""
         self.job_state = led.log.job_state
         return self.lead(copies)
 
@@ -286,7 +286,7 @@ async def test_results_without_bytes_run_again(job: Job, autojump_clock: Any) ->
     first = job.lead()
     first.open()
     first.page(4, final=True)
-    # cheap to make: not kept
+    # This result is cheap to compute again, so the log does not keep it.
     large = json.dumps([index * 10 for index in range(4)]).encode() + b" " * 5000
     first.done(0, 4, body=large)
     assert first.log.events[-1].result is None
@@ -346,8 +346,9 @@ async def test_completion_for_other_arguments_is_refused(job: Job, autojump_cloc
 async def test_completion_for_a_segment_that_is_being_hashed(
     job: Job, tmp_path: Path, autojump_clock: Any
 ) -> None:
-    """A large one runs before its name is known; who says what it ran is believed only if that is
-    its name.
+    """The tasks of a large segment (batch of arguments) may start before its hash is known.
+
+    A peer's report of their results is accepted only if it names the segment's real hash.
     """
     led = job.lead()
     led.open()

@@ -3,6 +3,6 @@
     python -m tests.security.fuzz parsers --count 1000000 --seed 1
     python -m tests.security.fuzz sockets --count 100000 --seed 1
 
-For parsers a seed gives the same bytes again. For sockets it makes the same choices, with new keys
-and ids.
+For parsers, the same seed gives the same bytes. For sockets, it gives the same random choices, but
+the keys and ids differ between runs.
 """

@@ -1,7 +1,7 @@
-"""Each parser returns, or raises the error that it promises, whatever it is given.
+"""Checks that, for any input, each parser either returns or raises its documented error.
 
-Types of messages and their decoders are found by themselves. Parsers that are written by hand are
-listed here.
+Message types and their decoders are discovered automatically. Parsers with their own code are
+listed in this file.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from tests.transport.test_join import invite_to
 KEY = Identity(bytes(32))
 SEGMENT = result_hashes.join([pickle.dumps({"a": [1.5, b"x" * 8, 1 << 70]}, 5)] * 2)
 MUTATIONS = 8
-"""Inputs made of one well-formed value, itself included."""
+"""The number of inputs that are derived from one valid value, including the value itself."""
 GROWTH_MIB_MAX = 100
 HARMLESS = re.compile(r"\x1b(\[[0-9;:]*m|\[\d*[ACDFGK]|\[0?J|\[\?25[hl]|D)")
 HARMFUL = re.compile("[\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f\u202a-\u202e\u2066-\u2069]")
@@ -100,7 +100,9 @@ def _journal(inputs: Inputs) -> bytes:
 
 
 def _archive(inputs: Inputs) -> bytes:
-    """Return odd headers with the right checksums, which damaged bytes never have."""
+    """Return an archive with unusual headers but valid checksums, which random damage can't
+    give.
+    """
     choose, data = inputs._rng.choice, b""
     for _ in range(3):
         member = tarfile.TarInfo(choose(("a", "a/b", "c", "", "../out", "ü" * 99, "ü\0")))
@@ -228,7 +230,9 @@ def parsers(folder: Path) -> dict[str, Parser]:
 
 
 def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, int], list[str]]:
-    """Share `count` inputs among the parsers; return figures, and the first fault of each."""
+    """Divide `count` inputs among the parsers. Return statistics and each parser's first
+    failure.
+    """
     table, faults = parsers(folder), dict[str, str]()
     figures = {"parsers": len(table), "inputs": 0, "accepted": 0}
     before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss

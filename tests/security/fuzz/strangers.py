@@ -1,4 +1,7 @@
-"""Datagrams and handshakes at a real peer's port. Strangers know the grid's id and the peer's."""
+"""Sends generated datagrams and handshakes to a real peer's port.
+
+The senders include strangers (non-members) who know the ids of the grid and of the peer.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ from tests.security.fuzz.inputs import Inputs, mutated
 from tests.security.fuzz.member import Member
 
 BATCH = 50
-"""Datagrams from one socket. Then the sender waits, so that the kernel drops none."""
+"""The number of datagrams that are sent in a row. A pause follows, so that the kernel drops
+none.
+"""
 
 
 def _body(rng: random.Random, inputs: Inputs, kind: Kind, grid: bytes, key: Identity) -> bytes:
@@ -51,8 +56,10 @@ def _body(rng: random.Random, inputs: Inputs, kind: Kind, grid: bytes, key: Iden
 async def datagrams(
     member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int
 ) -> None:
-    """Half come from strangers, half from the member. Only its requests with a token may get a real
-    answer.
+    """Send `count` datagrams, half from strangers and half from `member`.
+
+    The peer may give a real answer only to requests from `member` that carry the token which proves
+    the sender's address.
     """
     grid, own = member.node.membership.grid, member.node.membership.identity
     with ExitStack() as stack:
@@ -92,7 +99,9 @@ async def datagrams(
 
 
 class Counted:
-    """A stream that counts its bytes, and with a generator damages the first ones."""
+    """A stream that counts its bytes. Given a random generator, it also corrupts the first
+    bytes.
+    """
 
     def __init__(self, stream: Any, rng: random.Random | None = None) -> None:
         self._stream, self._rng = stream, rng
@@ -116,8 +125,9 @@ class Counted:
 async def handshakes(
     member: Member, address: Address, rng: random.Random, inputs: Inputs, count: int
 ) -> None:
-    """With no certificates, a member's, or forged ones; with made-up invites; with damaged hellos
-    and openings.
+    """Attempt handshakes with missing, genuine or forged certificates, and with made-up invites.
+
+    Some attempts also corrupt the hello message or the first bytes of the connection.
     """
     membership = member.node.membership
     for _ in range(count):

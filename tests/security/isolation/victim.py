@@ -1,8 +1,8 @@
-"""`python victim.py USER_ID [--services] COMMAND...`: runs a command as that user.
+"""`python victim.py USER_ID [--services] COMMAND...` runs a command as the given user.
 
-With --services it gets a network of its own, in which something listens on loopback, on a LAN, at
-the cloud's metadata address and on an abstract socket. So no escape that succeeds reaches a real
-one.
+With --services, the command gets its own network namespace. Dummy services listen there on
+loopback, on a LAN address, at the cloud metadata address and on an abstract socket. A successful
+escape from the sandbox therefore can't reach a real service.
 """
 
 import ctypes
@@ -19,7 +19,7 @@ SIOCSIFFLAGS, SIOCSIFADDR = 0x8914, 0x8916
 
 
 def serve() -> None:
-    """The command inherits the sockets, and the kernel takes their connections."""
+    """Open the dummy services' sockets. The command inherits them, which keeps them listening."""
     user, group = os.getuid(), os.getgid()
     if ctypes.CDLL(None).unshare(CLONE_NEWNET | (CLONE_NEWUSER if user else 0)):
         sys.exit("no network namespace can be made")
@@ -46,8 +46,10 @@ def serve() -> None:
 
 
 def uncover(paths: list[Path]) -> None:
-    """Python and this project may lie in root's home. Show them, and nothing else of it, to this
-    process alone.
+    """Make `paths` accessible to this process, because Python and this project may be in root's
+    home.
+
+    The rest of that home stays hidden, and other processes are not affected.
     """
     libc = ctypes.CDLL(None)
 

@@ -1,4 +1,4 @@
-"""Parts of a blob come from its holders without the rest, and never damaged."""
+"""Tests that a part of a blob (a stored file) can be fetched alone, and never arrives damaged."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.storage.blobs.world import BLOB, DATA, A, B
 
 
 class World:
-    """A and B have the blob."""
+    """A group of peers in which A and B have the blob."""
 
     def __init__(self, folder: Path) -> None:
         self.stores = {peer: BlobStore(folder / peer.hex(), GIB) for peer in (A, B)}
@@ -44,7 +44,7 @@ class World:
         return found
 
     async def rot(self, peer: PeerId, offset: int) -> None:
-        """As a disk does it: the file's time stays."""
+        """Corrupt a peer's copy as a failing disk would, without changing its modification time."""
         path = await self.stores[peer].path(BLOB)
         assert path is not None
         before = path.stat()

@@ -1,6 +1,4 @@
-"""Peers that fetch one blob at the same time exchange what they have, over links that take their
-time.
-"""
+"""Tests that peers which download the same blob (stored file) over slow links exchange chunks."""
 
 from __future__ import annotations
 
@@ -49,7 +47,7 @@ class Office:
             )
             if data is None:
                 raise BlobMissing
-            # all who read get their share of the uplink
+            # Send in small packets, so that concurrent readers share the uplink.
             for start in range(0, length, PACKET_BYTES):
                 async with self.uplinks[peer]:
                     await trio.sleep(min(PACKET_BYTES, length - start) / UP_BYTES_PER_S)

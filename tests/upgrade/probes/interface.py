@@ -17,7 +17,9 @@ from cli import main
 
 Facts = Iterator[tuple[str, Any]]
 PLAIN = (type(None), bool, int, float, str, tuple)
-"""Default values of these types are recorded. Others are markers, whose repr is no promise."""
+"""Default values of these types are recorded. Other defaults are sentinels, whose repr may
+change.
+"""
 PROTOCOLS = {
     "__call__",
     "__enter__",
@@ -29,7 +31,7 @@ PROTOCOLS = {
     "__fspath__",
 }
 ABSTRACT = {"object", "Generic", "ABC", "PathLike"}
-"""Bases that `isinstance` does not need."""
+"""Base classes that are not recorded, because no caller's `isinstance` check depends on them."""
 INTERNAL = {"grid.options().send", "grid.options().start"}
 """Methods that only our own modules call, although their names have no underscore."""
 

@@ -120,9 +120,7 @@ def _open(place: Place, folder: str) -> Any:
 
 
 def _names(log: Any, fields: Any) -> dict[str, str]:
-    """Map the column names in the files to the table's. The dict is empty without column
-    mapping.
-    """
+    """Map each column's name in the files to its name in the table, or return {} if unmapped."""
     mode = log.metadata().configuration.get("delta.columnMapping.mode", "none")
     if mode == "none":
         return {}

@@ -21,9 +21,7 @@ Files = Mapping[str, grid.File]
 
 
 def file_of(files: Files, path: str) -> grid.File:
-    """Return the file at `path`, which the metadata names. Raises FileNotFoundError if it is
-    gone.
-    """
+    """Return the file that the table's metadata lists as `path`. Raises FileNotFoundError."""
     if path not in files:
         raise FileNotFoundError(
             f"the table's file {path} was removed, or is outside the table's folder"
