@@ -1,9 +1,11 @@
-"""Measures numerical work beside joblib: a dozen SVDs on a few workers. `python -m
-benchmarks.numpy_work [--runs N]`.
+"""Compares the grid with joblib on numerical work: a dozen SVDs on a few workers.
 
-Prints worst and median of each and their ratios; nothing is asserted. Both keep their workers warm,
-and take turns, so that what else the machine does meets both. A library that starts more threads
-than there are free cores shows in the worst run.
+    python -m benchmarks.numpy_work [--runs N]
+
+The program prints each engine's worst and median time, and the ratios between the engines. It sets
+no pass mark. Both engines keep their workers running between runs. They take turns, so that other
+load on the machine affects them equally. If a library starts more threads than there are free
+cores, the effect shows in the worst time.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ SIZE = 800
 
 
 def work(seed: int) -> float:
-    """The largest singular value of a random matrix."""
+    """Return the largest singular value of a random matrix."""
     matrix = numpy.random.default_rng(seed).random((SIZE, SIZE))
     return float(numpy.linalg.svd(matrix, compute_uv=True)[1][0])
 
@@ -45,7 +47,8 @@ def main() -> None:
         "grid": lambda seeds: list(grid.map(work, seeds)),
     }
     times: dict[str, list[float]] = {name: [] for name in engines}
-    for run in range(-1, options.runs):  # the first one starts the workers
+    # Run -1 only starts the workers, so its time is not recorded.
+    for run in range(-1, options.runs):
         results = []
         for name, engine in engines.items():
             began = time.perf_counter()

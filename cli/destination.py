@@ -133,7 +133,7 @@ class Destination:
         return True
 
     def _resolve(self, path: str) -> str:
-        """Return the same as `os.path.realpath`, but use the cached real path of the parent."""
+        """Return `os.path.realpath(path)`, using the cached real path of the parent folder."""
         folder, name = os.path.split(path)
         if not name:
             return path
@@ -196,8 +196,8 @@ class Destination:
         """Give `temporary` the group, ACL and mode of the file at `path`, which it will replace.
 
         This imitates overwriting the file in place. If the script chose a `mode` other than the
-        default, that mode is used instead of the old file's. Each of its permissions is then
-        granted only if the umask allows it or the old file had it.
+        default, that mode is used instead of the old file's. Each permission bit of `mode` is then
+        set only if the umask allows that bit or the old file had it.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.

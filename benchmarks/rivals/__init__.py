@@ -1,6 +1,8 @@
-"""Us and our rivals, side by side: `python -m benchmarks rivals`.
+"""Benchmarks peergrid side by side with rival engines: `python -m benchmarks rivals`.
 
-`rows` says what is measured and which bars there are, `work` does it, `engines/` has one adapter an
-engine, `host` is the process an engine lives in, `keeper` ends whatever descended from it,
-`session` talks to it, `program` runs the rounds, `report` tells.
+- `rows.py` defines the measurements and the targets that peergrid should meet.
+- `work.py` has the workloads, and `engines/` has one adapter for each engine.
+- `host.py` is the process in which an engine runs, and `session.py` sends requests to that process.
+- `keeper.py` kills all processes that an engine leaves behind.
+- `program.py` runs the rounds of measurements, and `report.py` presents the results.
 """

@@ -1,8 +1,8 @@
-"""The runner's end of one engine's process: start it under a keeper, ask, end it and all that
-descended from it.
+"""Starts the process of one benchmarked engine, sends it requests, and stops it.
 
-Rules: every wait has a deadline; after a failure or a time-out nothing of the engine is left, and
-the next one starts clean.
+The process runs under a keeper (`keeper.py`), a parent process that finally kills all of its
+descendants. Even after a failure or a timeout, no process is therefore left to disturb the next
+engine. Every wait for a reply has a deadline.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from benchmarks.rivals import keeper
 from benchmarks.rivals.engines.base import environment
 
 END_S = 20.0
-"""How long an engine may take to end by itself before its keeper ends it."""
+"""The time that an engine gets to exit by itself before its keeper kills it."""
 KEPT_S = 30.0
 
 
 class Kept:
-    """A command under a keeper. Use it in a `with`."""
+    """A command that runs under a keeper until the end of a `with` block."""
 
     def __init__(
         self,
@@ -74,11 +74,11 @@ class Kept:
 
 
 class Failed(Exception):
-    """The engine failed, or took too long: `message` for the table."""
+    """The engine failed or took too long. The message is shown in the table of results."""
 
 
 class Session:
-    """One engine's process, as long as it lives. Start it with `with`."""
+    """The process of one engine, which runs until the end of a `with` block."""
 
     def __init__(self, engine: str, workers: int) -> None:
         self.engine = engine
@@ -104,7 +104,10 @@ class Session:
     def ask(
         self, row: str, measure: str, params: dict[str, Any], within_s: float
     ) -> dict[str, Any]:
-        """Return the reply. Raises Failed: the process is of no use any more."""
+        """Request one measurement and return the reply.
+
+        Raises Failed, after which the session can't be used again.
+        """
         stdin = self._kept.process.stdin
         assert stdin is not None
         try:
@@ -135,7 +138,7 @@ class Session:
         return line
 
     def last_words(self) -> str:
-        """The end of its stderr."""
+        """Return the end of the engine's stderr, as one line."""
         self._log.flush()
         with open(self._log.name, errors="replace") as file:
             return " ".join(file.read()[-600:].split())

@@ -55,7 +55,10 @@ READS_STDIN = re.compile(
 """Matches the source of a script that reads its stdin."""
 READS_DASH = re.compile(r"\bFileType\b|\bclick\.File\b")
 """Matches the source of a script that treats the argument "-" as stdin."""
-ON_CTRL_C = {False: "Ctrl-C stops watching; the job keeps running.", True: "Ctrl-C cancels it."}
+ON_CTRL_C = {
+    False: "Ctrl-C stops watching; the job keeps running.",
+    True: "Ctrl-C cancels the job.",
+}
 """The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 MANY_FILES = (
@@ -225,7 +228,7 @@ def submit(
         Path | None,
         typer.Option(
             metavar="DIR",
-            help="Download the job's files into DIR, instead of the paths that the script wrote.",
+            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
             rich_help_panel=OUTPUT,
         ),
     ] = None,
@@ -244,7 +247,7 @@ def submit(
     if json and not detach:
         raise UsageError(
             "--json needs --detach, because otherwise stdout carries the script's output",
-            "follow with: grid logs -f --json",
+            "to follow the job, run: grid logs -f --json",
         )
     if local is not None and detach:
         raise UsageError(

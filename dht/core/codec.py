@@ -1,7 +1,7 @@
 """The canonical encoding of everything that the DHT signs, sends or stores.
 
 The format is msgpack, with structs encoded as arrays and map keys sorted. `grid.protocol.codec`
-extends it to strings that are not valid UTF-8.
+extends this encoding to strings that are not valid UTF-8.
 
 - Each value has exactly one encoding, so two peers compute the same signature or hash for it.
 - Certificates, records and statements are signed and hashed as `encode(value)`, not as the bytes

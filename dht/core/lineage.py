@@ -84,8 +84,10 @@ def plan(
 
     If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
     only the machines that `target` certified without an invite are removed, with their descendants.
-    If `target` is the founder or joined before admissions were recorded, a missing admission does
-    not prove that no invite was used, so all machines stay.
+
+    That second case relies on the recorded admissions to show which machines used an invite. If
+    `target` is the founder or joined before admissions were recorded, the records may be
+    incomplete, so all machines stay.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {

@@ -1,7 +1,7 @@
 """A cache of other members' verified certificate chains, indexed by public key.
 
 A chain proves that a key belongs to a member. It leads from the grid's root key, through the
-members that invited each other, to that key. A DHT datagram is too small to carry its sender's
+member's successive inviters, to that key. A DHT datagram is too small to carry its sender's
 chain. Peers therefore exchange certificates once, and the DHT then looks up the sender of each
 datagram in this cache.
 
@@ -29,8 +29,8 @@ from dht.core.membership import (
 KEYS_MAX = 4_096
 """The most chains in the cache. Each takes about 200 B, because chains share their prefixes."""
 FORMER_MAX = 256
-"""The most chains of revoked or expired keys. Such a key may have signed the certificate of a
-member that is still valid, so its chain is kept, in a separate cache.
+"""The most chains of revoked or expired keys that are kept. Such a key may have signed the
+certificate of a member that is still valid, so the key's chain is kept in a separate cache.
 """
 
 

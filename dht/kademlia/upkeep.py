@@ -43,10 +43,10 @@ SMALL_GRID = 20
 """A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""
 TICK_S = 0.5
 NAMED_PER_TICK = 8
-"""The most newly reported contacts that are pinged in one tick.
+"""The most newly reported contacts that are pinged in one tick (every `TICK_S` seconds).
 
-A contact that another peer reports enters the routing table only after it has answered. At 16 pings
-a second, the table fills within a minute.
+A contact that another peer reports enters the routing table only after the contact has answered a
+ping. At 16 pings a second, the table fills within a minute.
 """
 ALARM_S = 5.0
 ALARM_FACTOR = 4
@@ -227,7 +227,7 @@ class Upkeep:
         self.ready.set()
 
     async def look_around(self) -> None:
-        """Look up this peer's own id, so that it and its nearest neighbours learn of each other."""
+        """Look up this peer's own id, so that the peer and its neighbours learn of each other."""
         await self._crawl(self._protocol.source_node.id)
 
     async def _explore(self) -> None:
@@ -257,9 +257,7 @@ class Upkeep:
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_about(self, contact: Contact, target: int) -> None:
-        """Ask `contact` for peers near `target`. The protocol queues the reported peers for a
-        ping.
-        """
+        """Ask `contact` for peers near `target`. The reported peers are queued for a ping."""
         with contextlib.suppress(Unanswered):
             await self._protocol.call_find_node(contact, Target(target.to_bytes(20, "big")))
 

@@ -1,5 +1,6 @@
-"""A project as it grows: a package, a configuration and data files beside the script. All of it
-travels along.
+"""A larger project, with a package, a configuration file and data files next to the script.
+
+All of these files are sent with the job automatically:
 
     grid submit project/main.py
 """

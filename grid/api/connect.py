@@ -33,8 +33,8 @@ class Connection:
     """The object that `grid.connect` returns. Its job lasts until `close` or the end of the
     process.
 
-    It can be used in a `with` statement, which closes it. If the block raises an exception,
-    unfinished calls are cancelled first.
+    A `with` statement closes the connection at the end of its block. If the block raises an
+    exception, unfinished calls are cancelled first.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Connection:
         return self._session.setup.job
 
     def close(self) -> None:
-        """Wait for all calls that were made, and then disconnect. A second call does nothing."""
+        """Wait for all submitted tasks, and then disconnect. Closing again does nothing."""
         if current.attached() is self._session:
             try:
                 if self._session.error is None:
@@ -144,7 +144,8 @@ def connect(
 def _pickle_by_value(module: types.ModuleType) -> None:
     """Have one of the user's modules pickled by value, because it was imported after `connect`.
 
-    Other machines have no copy of such a module, so each function must include the parts it uses.
+    Other machines have no copy of such a module, so a function's pickle must include the parts of
+    the module that the function uses.
     """
     path = os.path.abspath(getattr(module, "__file__", None) or os.__file__)
     if (
@@ -168,7 +169,7 @@ def _connected(
         )
     if _connection is None or _connection._session is not session:
         raise GridError(
-            "this process already belongs to a job on a grid: leave grid.connect() out of jobs"
+            "this process already belongs to a job on a grid: don't call grid.connect() in a job"
         )
     if (
         home not in (None, _connection._home)

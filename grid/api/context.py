@@ -23,8 +23,8 @@ class Context:
     job_name: str
     """The name under which the job is listed."""
     stage: int | None
-    """The number of the task's stage: its `map`, or its group of submitted calls. None in the
-    script.
+    """The number of the task's stage, which is the `map` or the group of submitted calls that the
+    task belongs to. It is None in the script.
     """
     task: int | None
     """The task's index in its stage. None in the script."""

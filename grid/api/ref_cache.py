@@ -4,8 +4,8 @@
 `Ref.get` loads the object through this cache, in scripts and in workers.
 
 Every task must find a stored object as it was stored. The obvious way is to unpickle it for each
-task, and most objects are handled so. Unpickling takes microseconds for a small object, and no
-longer for large arrays and data frames, whose contents are memory-mapped from the blob's file.
+task, which is done for most objects. Unpickling takes microseconds for a small object. It is as
+fast for large arrays and data frames, whose contents are memory-mapped from the blob's file.
 
 A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
 have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is
@@ -18,8 +18,8 @@ and one comparison covers all of them, just before their results leave the worke
 object has changed by then, some of those tasks may have seen the change. The worker and those
 results are discarded, and the tasks run again with a comparison before every task.
 
-A fingerprint covers the same data as a pickle of the object would. A late comparison misses a
-change that a later task of the same batch has exactly undone.
+A fingerprint covers the same data as a pickle of the object would. The comparison in `verify`
+misses a change if a later task has exactly undone that change before the comparison.
 """
 
 from __future__ import annotations
@@ -123,11 +123,11 @@ class RefCache:
 
     @property
     def needs_verifying(self) -> bool:
-        """True if a task has got an object unchecked since the last successful `verify`."""
+        """True if a task has received an unchecked object since the last successful `verify`."""
         return self._tainted or bool(self._unchecked)
 
     def verify(self) -> bool:
-        """Compare the objects that tasks got unchecked with their fingerprints.
+        """Check the fingerprints of the objects that were handed to tasks unchecked.
 
         Return True if no task can have seen another task's change to a stored object.
         """

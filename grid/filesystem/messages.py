@@ -48,8 +48,9 @@ class _Value(msgspec.Struct, array_like=True, frozen=True):
 def masked(node: NodeId) -> NodeId:
     """Return a replica's id as it is shown to peers outside its group.
 
-    The id includes a number, the incarnation, which a Raft message must contain to be accepted.
-    Replacing it with a hash keeps outsiders from forging such messages.
+    The id includes a number called the incarnation, and a replica accepts only Raft messages that
+    contain this number. The result has a hash in place of the number, so that outsiders can't forge
+    such messages.
     """
     return NodeId(node.peer, int.from_bytes(blob_id(node.peer + node.incarnation.to_bytes(8))[:7]))
 
@@ -95,7 +96,7 @@ class Status(_Value, frozen=True):
     version: int
     at_s: float
     keepers: Members = ()
-    """The last members of the catalogue's replica group that the peer knows of. Groups of
+    """The members of the catalogue's replica group, as this peer last knew them. Groups of
     provisional histories don't count.
     """
 
@@ -155,10 +156,10 @@ class Survey(_Value, frozen=True, tag=1):
 
 
 class Found(_Value, frozen=True, tag=2):
-    """Asks a peer to create the catalogue, unless the grid already has one.
+    """Asks a peer to found (create) the catalogue, unless the grid already has one.
 
-    If `anyway` is true, the catalogue is created even if an earlier one existed, provided that no
-    peer that answers has a replica of it.
+    If `anyway` is true, a new catalogue is created even if the grid once had one, provided that no
+    reachable peer has a replica of the old catalogue.
     """
 
     anyway: bool = False
@@ -187,8 +188,9 @@ class Commit(_Value, frozen=True, tag=4):
 
 
 class Query(_Value, frozen=True):
-    """The base class of the requests that read the catalogue. Only the leader answers, unless
-    `stale` allows any replica to.
+    """The base class of the requests that read the catalogue.
+
+    Normally only the leader answers. If `stale` is true, any replica may answer.
     """
 
     stale: bool = False

@@ -105,9 +105,7 @@ class Peers:
         return self._last[2]
 
     async def recent(self) -> dict[PeerId, Status]:
-        """Return the last survey, or run a new one if it is stale or the connections have
-        changed.
-        """
+        """Return the last survey, or run a new one if it is old or the connections changed."""
         at_s, connected, found = self._last
         return (
             found

@@ -28,8 +28,8 @@ from grid.storage.blobs.disk import allocated
 COPIES: Final = 3
 """The number of copies of each content. With three, any two machines may fail at once."""
 ROUND_BYTES: Final = 1 << 30
-"""A plan stops assigning repairs and moves to a peer once the peer has this many bytes to fetch.
-The download takes ten seconds on a gigabit network, and then a new plan is made.
+"""Once a peer has this many bytes to fetch, the plan assigns it no further copies. The download
+takes ten seconds on a gigabit network, and then a new plan is made.
 """
 IMBALANCE: Final = 1.2
 """The ratio by which one peer must be fuller than another before copies are moved between them. A
@@ -49,8 +49,8 @@ class Plan:
         self._kept: dict[tuple[PeerId, ...], tuple[PeerId, ...]] = {}
 
     def fill(self, peer: PeerId, more: int = 0) -> float:
-        """Return the fraction of its quota that `peer` will use after this plan, plus `more`
-        bytes.
+        """Return the fraction of its quota that `peer` will use after this plan, if it also stores
+        `more` additional bytes.
         """
         return (self._used[peer] + more) / self._statuses[peer].quota_bytes
 

@@ -32,8 +32,8 @@ from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
-"""The file in which release 19180a6 stores the socket's path, if the path of the home is too long
-for a socket address.
+"""The file in which a peer of the old release 19180a6 stores the socket's path, if the path of the
+home is too long for a socket address.
 """
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
@@ -72,7 +72,7 @@ class NoPeer(ControlError):
 OUT = "out"
 """The file in the home that marks a peer whose membership has ended. It holds the reason."""
 OUT_HINT = (
-    "to come back, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
+    "to rejoin, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
 )
 DISPLACED = "displaced"
 """The file in the home that marks a peer that stopped because another machine has its identity."""
@@ -85,7 +85,7 @@ DISPLACED_TEXT = (
 class ConnectionLost(ControlError):
     """The connection to the peer ended, or became unusable, before the peer answered."""
 
-    def __init__(self, message: str = "this machine's peer went away before it answered") -> None:
+    def __init__(self, message: str = "this machine's peer disconnected without answering") -> None:
         super().__init__("peer-lost", message, "start it again: grid join -d")
 
 
@@ -98,9 +98,7 @@ class Error(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Request(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """Asks the peer to run `method` with `params`. The client numbers its requests from 1
-    upwards.
-    """
+    """Asks the peer to run `method` with `params`. The client numbers its requests from 1."""
 
     id: int
     method: str
@@ -173,7 +171,7 @@ class Client:
         except PermissionError:
             connection.close()
             raise NoPeer(
-                f"the home {home} is another user's", "set GRID_HOME to a folder of your own"
+                f"the home {home} belongs to another user", "set GRID_HOME to a folder of your own"
             ) from None
         except OSError:
             connection.close()
@@ -189,7 +187,7 @@ class Client:
                 ) from None
             raise NoPeer(
                 "this machine isn't on a grid",
-                "start one: grid join. Join one: grid join - <<<INVITE",
+                "to start a grid: grid join. To join one: grid join - <<<INVITE",
             ) from None
         connection.settimeout(None)
         return cls(connection)
@@ -349,7 +347,7 @@ class Stream:
             # we add advice on restarting it.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
-        # The notice advises running `grid leave`, so it would be pointless during that command.
+        # The warning advises running `grid leave`, so it would be pointless during that command.
         if self._method != "leave":
             release.NOTICE.give(version)
 

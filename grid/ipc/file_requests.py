@@ -81,9 +81,7 @@ class Rename(_Request, frozen=True, tag=5):
 
 
 class Check(_Request, frozen=True, tag=6):
-    """Checks the file system, as `grid fsck` does. The answer is the output of `grid fsck
-    --json`.
-    """
+    """Checks the file system. The answer is the object that `grid fsck --json` prints."""
 
     scrub: bool = False
     accept_loss: bool = False

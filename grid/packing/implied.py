@@ -2,7 +2,7 @@
 
 A script that calls `grid.sql` needs the query engine, and perhaps a database driver or pandas,
 although it never imports them. `grid submit` and `grid run` add these packages to the declared
-ones. The script's text is only searched, and is never executed.
+ones. This module only searches the script's text, and never executes it.
 """
 
 from __future__ import annotations

@@ -147,8 +147,9 @@ class _Walk:
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
-        # The collector groups the data files that the source mentions, and these may include Python
-        # files too. This is the number of groups that have been searched for them.
+        # The `FileCollector` gathers the files that the source mentions in groups, and some of
+        # those files may be Python modules. This counts the groups that have already been searched
+        # for modules.
         self._groups = 0
 
     def run(self, tree: ast.Module) -> Imports:

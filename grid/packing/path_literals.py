@@ -35,9 +35,7 @@ UNKNOWN, ROOTED = "\0", "\1"
 ANYWHERE = UNKNOWN * 2
 """A marker for any number of folders, like "**" in a glob pattern."""
 VALUES_MAX = 64
-"""The most values that are tracked for one expression. An expression with more counts as
-unknown.
-"""
+"""The most values that are tracked for one expression. Beyond that, its value counts as unknown."""
 DEPTH_MAX = 40
 """The deepest nesting of expressions that is evaluated. Deeper parts, which occur in generated
 code, count as unknown.
@@ -122,7 +120,10 @@ class Finder(Protocol):
         """
 
     def take_folder(self, text: str, near: Path) -> bool:
-        """Have the folder created on every machine. Return False if `text` is not a folder here."""
+        """Arrange for the folder `text` to be created on every machine.
+
+        Return False if no such folder exists on this machine.
+        """
 
 
 class References:

@@ -52,7 +52,7 @@ from grid.worker.slots import Slots
 from grid.worker.workspace import Workspace, fetch_segment
 
 STORE_SHARE = 0.9
-"""The fraction of the disk's free space that stored data may take until the script ends."""
+"""The fraction of the disk's free space that the script's stored data may occupy."""
 PRESTARTED = 2
 """The number of workers that are started early, while the script is still pickling its first
 task.

@@ -28,7 +28,7 @@ _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
 
 
 def machine_bytes() -> tuple[int, int]:
-    """Return the size of this machine's memory and how much of it is available."""
+    """Return this machine's total memory and its available memory, in bytes."""
     memory = psutil.virtual_memory()
     return memory.total, memory.available
 

@@ -6,7 +6,7 @@ original replicas may be left. A peer that knows only the spec must still be abl
 replica from a peer that merely claims to be one.
 
 **The approach.** When a leader enlists a new replica, it signs the pair (job, new peer). It appends
-that signature to the ones that it received when it was enlisted itself, and gives the list to the
+that signature to the list that it received at its own enlistment, and gives the longer list to the
 new replica. This list is the new replica's lineage.
 
 **The invariant.** Each entry of a valid lineage is signed by a peer that the spec names, or that an
@@ -31,8 +31,8 @@ from grid.protocol.signed import Signed, open_signed, sign
 
 ENLISTMENT_DOMAIN: Final = "grid/enlistment/1"
 LINEAGE_MAX: Final = 1_024
-"""The most entries in a lineage. To reach this limit, a job would need as many different leaders,
-each enlisted by the previous leader. Such a lineage has 160 kB and takes 0.1 s to verify.
+"""The most entries in a lineage. To reach this limit, a job would need 1,024 different leaders,
+each enlisted by the previous leader. Such a lineage takes 160 kB, and 0.1 s to verify.
 """
 
 Lineage: TypeAlias = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=LINEAGE_MAX)]

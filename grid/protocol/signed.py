@@ -97,10 +97,10 @@ class Declaration(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SegmentRef(msgspec.Struct, array_like=True, frozen=True):
-    """A reference to a segment, which holds the pickled arguments of `count` tasks from `first` on.
+    """A reference to a segment, which holds the pickled arguments of consecutive tasks.
 
-    `blob` and `size` are the segment's hash and size. `refs` holds the hashes of the stored objects
-    and files that the tasks will read.
+    The segment covers `count` tasks, starting at task `first`. `blob` and `size` are its hash and
+    size. `refs` holds the hashes of the stored objects and files that the tasks will read.
     """
 
     stage: int
@@ -137,8 +137,9 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     already stores the data that the tasks read, so that the tasks stay with their data.
     """
     probed: tuple[tuple[int, int, int], ...] = ()
-    """The ranges (stage, lo, hi) whose results differed between machines under `--verify`. The
-    worker watches these tasks for causes of the difference (see `wire.Run.probe`).
+    """The ranges (stage, lo, hi) whose results differed between machines under `--verify`, which
+    runs tasks on several machines. The worker watches these tasks for causes of the difference,
+    such as reading the clock (see `wire.Run.probe`).
     """
 
 

@@ -95,9 +95,7 @@ class Hooks(Protocol):
         """
 
     def restored(self, replica: Replica) -> None:
-        """Handle the replacement of `replica.job_state` by a new object that came from a
-        snapshot.
-        """
+        """Handle the replacement of `replica.job_state` by a new object from a snapshot."""
 
     def compacting(self, replica: Replica) -> None:
         """Prepare for a snapshot that discards the applied events. This may block on the disk."""
@@ -142,8 +140,8 @@ class Replica:
         """Build a replica from its `journal`, which is its log on disk.
 
         `found` is given if this replica founds a new group and is to lead it. `enlister` is the
-        peer that asked for this replica, and `key` is the job's encryption key. Features that the
-        log requires of a release are added to `needs`, this peer's table of such requirements.
+        peer that requested this replica, and `key` is the job's encryption key. Features that the
+        job requires of peergrid are added to `needs`, this peer's table of such requirements.
 
         `collect` is called when this replica has applied its first entry as leader, and whenever
         the members change while it leads. It must gather the voters' signatures and then call
@@ -336,9 +334,7 @@ class Replica:
         self.loop.push(fx.Resign(tuple(among)))
 
     def change(self, config: Config) -> None:
-        """Request a change of the group's members. Raft refuses a change that is unsafe at
-        present.
-        """
+        """Request a change of the group's members. Raft refuses it if it is currently unsafe."""
         self.loop.push(fx.Change(config))
 
     def take_over(self, term: int, proof: LeaderProof) -> None:
@@ -487,7 +483,9 @@ class Replica:
         self.loop.push(fx.Compacted(self.applied_index, data))
 
     def knows(self, peer: PeerId) -> bool:
-        """Return whether `peer` asked for this replica, or was a member since the last snapshot."""
+        """Return whether `peer` requested the creation of this replica, or has been a member of the
+        group since the last snapshot.
+        """
         configs = self.raft.log.configs_from(self.raft.log.snapshot.index)
         return peer == self._enlister or any(
             node.peer == peer for config in configs for node in config.members
@@ -514,9 +512,7 @@ class Replica:
     # ---- leadership ----
 
     async def _watch_lease(self) -> None:
-        """End the leadership when the lease expires, even if Raft is blocked on a slow disk
-        write.
-        """
+        """End the leadership when the lease expires, even if Raft is blocked on a slow disk."""
         while True:
             if not self._active_term:
                 await self.progress.park()
@@ -530,7 +526,7 @@ class Replica:
                 await self.progress.park()
 
     def _lose(self, why: str) -> None:
-        """End this member's leadership, if it has one, and wake the tasks that wait for commits."""
+        """Stop leading, if this member is the leader, and wake the tasks that wait for commits."""
         self._own_term = 0
         self.recruit = None
         self._batch.lose()

@@ -9,8 +9,8 @@ running elsewhere. Branches should thus be rare, and should start from the best 
 The approach: a member that has heard no leader for a while asks the others where their logs end and
 whether they hear a leader. This is called a survey. The member then decides from the answers:
 
-1. If any survivor hears a leader, it waits, because the group is alive.
-2. If the survivors include a majority of the voters, it waits, because they can elect a leader.
+1. If any survivor hears a leader, the member waits, because the group is alive.
+2. If the survivors include a majority of the voters, the member waits for them to elect a leader.
 3. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
    added to it. Logs are compared as in a Raft election: by last term, then by last index.
 

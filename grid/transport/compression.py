@@ -18,8 +18,8 @@ from grid.transport.noise import Buffer
 SLOW_BYTES_PER_S: Final = 15e6
 """Data is compressed on connections that are slower than this speed.
 
-Fast Ethernet and most Wi-Fi are below the threshold. Even an old core compresses four times as
-fast, so compression does not become the bottleneck.
+Fast Ethernet and most Wi-Fi are below the threshold. Even an old CPU core compresses at four times
+this speed, so compression does not become the bottleneck.
 """
 SAMPLE_BYTES: Final = 8 << 10
 """The size of the sample that is compressed first to test a chunk. Thanks to this test,

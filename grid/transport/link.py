@@ -63,9 +63,7 @@ class _PendingRequest:
 
 
 class Link:
-    """The traffic on one `SecureChannel`. Any task in the same thread may call `end` at any
-    time.
-    """
+    """The traffic on one `SecureChannel`. Any task in its thread may call `end` at any time."""
 
     def __init__(
         self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None
@@ -80,8 +78,8 @@ class Link:
         self.inbox = FrameQueue()
         """The received messages. The link stops reading while this queue is full."""
         self.known = trio.Event()
-        """The owner sets this event after announcing the connection to its handler. Incoming
-        requests wait until then.
+        """The link's owner (the mesh) sets this event after reporting the new connection to the
+        code that handles requests. Incoming requests wait until then.
         """
         self.began = trio.current_time()
         self.last_used = self.began
@@ -140,7 +138,7 @@ class Link:
                     self._nursery.start_soon(self._write)
                     await self._read()
         finally:
-            self.end("this peer stops")
+            self.end("this peer is stopping")
             self.outbox.close(PeerUnreachable(self.channel.peer, self.why))
             for pending in self._asked.values():
                 pending.done.set()

@@ -73,7 +73,7 @@ class CipherState:
         try:
             plaintext = self._aead.decrypt(self._nonce(), sealed, ad)
         except (InvalidTag, ValueError):
-            raise NoiseError("a message was altered on the way, repeated or left out") from None
+            raise NoiseError("a message was altered in transit, repeated or skipped") from None
         self.n += 1
         return plaintext
 
@@ -185,9 +185,7 @@ class HandshakeState:
         return message
 
     def read_message(self, message: bytes) -> bytes:
-        """Return the message's payload. Raises NoiseError, after which the handshake is
-        unusable.
-        """
+        """Return the message's payload. Raises NoiseError, which ends the handshake."""
         tokens = self._tokens(writing=False)
         self._dead = True
         if len(message) > MESSAGE_BYTES_MAX:
@@ -245,5 +243,5 @@ class HandshakeState:
     @staticmethod
     def _take(message: bytes, size: int) -> tuple[bytes, bytes]:
         if len(message) < size:
-            raise NoiseError("a handshake message is cut short")
+            raise NoiseError("a handshake message is truncated")
         return message[:size], message[size:]

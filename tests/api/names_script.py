@@ -1,8 +1,8 @@
-"""A script with whatever scripts define: run by test_names.py, which compares what it does at home
-with what tasks do.
+"""A script with every kind of definition, which `test_names.py` runs.
 
-Each function in `CHECKS` is called by the built-in `map` and by `grid.map`; it prints the names of
-those that differ.
+It checks that functions behave the same in tasks as in the script's own process. Each function in
+`CHECKS` is called by the built-in `map` and by `grid.map`. The script prints the names of the
+functions whose results differ.
 """
 
 import abc
@@ -398,7 +398,7 @@ def handler_of_a_signal(_: Any) -> str:
 
 
 class Checked:
-    """As pydantic does, it keeps a method of its own among its attributes."""
+    """A class that keeps one of its own methods among its attributes, as pydantic's models do."""
 
     @classmethod
     def check(cls, value: int) -> str:

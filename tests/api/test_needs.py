@@ -1,4 +1,4 @@
-"""`need` returns in real processes: in a script and in its tasks, with and without workers."""
+"""Tests that `need` returns in real processes: in scripts and tasks, with and without workers."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Calls from within a task: the session of a worker, whose main thread reads the channel while it
-waits.
+"""Tests grid calls that are made from within a task.
+
+They use the worker's session, whose main thread reads the peer's messages while it waits.
 """
 
 from __future__ import annotations
@@ -60,10 +61,12 @@ def test_waiting_gives_the_slot_up_and_takes_it_back(worker: FakePeer) -> None:
 
 
 def test_waiting_for_the_peer_keeps_the_slot(worker: FakePeer) -> None:
-    """Others started in its place would ask for the same blob and wait, too: hundreds of processes
-    for one fetch.
+    """If the worker gave up its slot, another worker would start and wait for the same blob.
+
+    One download could then cause hundreds of processes to be started.
     """
-    ref = grid.put(os.urandom(wire.INLINE_BYTES_MAX + 1))  # nobody has loaded it in this process
+    # This process has not loaded the object yet, so `get` has to fetch it.
+    ref = grid.put(os.urandom(wire.INLINE_BYTES_MAX + 1))
     assert len(ref.get()) == wire.INLINE_BYTES_MAX + 1
     worker.wait_for(lambda: worker.of(wire.Put) and worker.of(wire.Fetch))
     assert not worker.of(wire.Waiting)

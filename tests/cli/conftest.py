@@ -1,4 +1,4 @@
-"""A home, the program in it as a subprocess, and a pretended peer (fake_site/) in it."""
+"""Fixtures that run the `grid` command in a temporary home, with a fake peer from `fake_site/`."""
 
 from __future__ import annotations
 
@@ -35,8 +35,9 @@ class Grid:
     def __call__(
         self, *words: str, stdin: str = "", **environment: str
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command: in this process, which is quick, unless it needs the fakes or starts
-        processes.
+        """Run a command and wait for it.
+
+        For speed, the command runs in this process, unless it needs the fakes or starts processes.
         """
         if not stdin and not environment and words and words[0] not in ("submit", "join"):
             return self._here(*words)
@@ -68,7 +69,7 @@ class Grid:
 
     @contextlib.contextmanager
     def start(self, *words: str, **options: Any) -> Iterator[subprocess.Popen[str]]:
-        """Start a command; it is killed at the latest when the context ends."""
+        """Start a command, and kill it if it is still running when the `with` block ends."""
         options = {
             "stdout": subprocess.PIPE,
             "stderr": subprocess.PIPE,
@@ -109,7 +110,7 @@ def grid(tmp_path: Path) -> Grid:
 
 @pytest.fixture
 def peer(grid: Grid) -> Iterator[Grid]:
-    """The same, with a peer that runs in the background until the test ends."""
+    """Like the fixture `grid`, but with a peer that runs in the background until the test ends."""
     words = ("join", "--json", "--listen", "127.0.0.1:0")
     with contextlib.closing(Program([*PROGRAM, *words], grid.environment, grid.folder)) as process:
         process.lines_until("stdout", '"ready"')
@@ -120,7 +121,7 @@ def peer(grid: Grid) -> Iterator[Grid]:
 
 
 def error_line(done: subprocess.CompletedProcess[str]) -> str:
-    """The one line of a failure: nothing else may be on stderr, nothing on stdout."""
+    """Return a failed command's error line, and assert that the command printed nothing else."""
     lines = done.stderr.splitlines()
     assert len(lines) == 1, done.stderr
     assert lines[0].startswith("error: ")

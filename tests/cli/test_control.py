@@ -1,4 +1,4 @@
-"""The control socket: both ends together, and the server against clients that misbehave."""
+"""Tests the control socket's server, both with the real client and with clients that misbehave."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests import PATIENCE_S
 
 
 class Server:
-    """Handlers that do what their name says, and note what became of them."""
+    """Request handlers that record whether they began, finished or were cancelled."""
 
     def __init__(self, home: Home) -> None:
         self.home = home
@@ -306,7 +306,7 @@ async def test_socket_left_by_a_killed_peer_is_replaced(
 
 
 async def raw(server: Server, data: bytes) -> bytes:
-    """Send bytes, and return all that comes until the server hangs up."""
+    """Send bytes, and return everything that the server sends until it closes the connection."""
     async with await trio.open_unix_socket(str(server.home.path / "control.sock")) as stream:
         with trio.fail_after(PATIENCE_S):
             await stream.send_all(data)
@@ -352,7 +352,7 @@ async def test_clients_are_bounded(server: Server, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(control, "CLIENTS_MAX", 2)
     path = str(server.home.path / "control.sock")
     async with await trio.open_unix_socket(path) as one, await trio.open_unix_socket(path):
-        # its answer shows that both are served
+        # The answer to this request shows that the server has accepted both connections.
         await one.send_all(frames.encode(Request(1, "echo")))
         await one.receive_some()
         with pytest.raises(ControlError, match="already serves"):

@@ -1,4 +1,4 @@
-"""Grids for the tests: any number of nodes on a `MemoryNetwork` in virtual time, or on loopback."""
+"""Test grids of any size, which run on a `MemoryNetwork` in virtual time or on loopback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PORT = 4743
 
 
 def wall_clock() -> float:
-    """Unix time that follows the virtual clock."""
+    """Return a Unix time that advances with the virtual clock."""
     return EPOCH_S + trio.current_time()
 
 
@@ -47,7 +47,7 @@ def member(
 async def until(
     condition: Callable[[], bool], timeout_s: float = 30.0, step_s: float = 0.05
 ) -> float:
-    """Wait for `condition`; returns how long it took."""
+    """Wait until `condition` is true, and return the number of seconds that this took."""
     start_s = trio.current_time()
     with trio.fail_after(timeout_s):
         while not condition():  # noqa: ASYNC110 (what is waited for is many nodes' state)
@@ -57,7 +57,7 @@ async def until(
 
 @dataclass
 class Grid:
-    """Nodes that run in `nursery`; each has its scope, so that any can be stopped."""
+    """DHT nodes that run in `nursery`. Each node can be stopped separately."""
 
     nursery: trio.Nursery
     network: Callable[[int], Network]
@@ -121,7 +121,7 @@ class Grid:
             await self.start(number)
 
     def stop(self, number: int, *, polite: bool = True) -> None:
-        """End a node, without a word unless `polite`."""
+        """Stop a node. It notifies the other nodes only if `polite` is true."""
         node = self.nodes.pop(number)
         node.polite = polite
         self.scopes.pop(number).cancel()
@@ -130,7 +130,7 @@ class Grid:
         return len(self.nodes[number].contacts())
 
     async def complete(self, timeout_s: float = 30.0) -> float:
-        """Until everybody knows everybody (as far as their tables hold them)."""
+        """Wait until every node has all other nodes as contacts, and return the time taken."""
         wanted = len(self.nodes) - 1
         return await until(lambda: all(self.knows(n) >= wanted for n in self.nodes), timeout_s)
 

@@ -75,7 +75,7 @@ def command_line():
 
 
 def mistake(arguments: list[str]) -> str:
-    """Return what the command line has against these arguments, or "" if it accepts them."""
+    """Return the command-line parser's error for these arguments, or "" if it accepts them."""
     command = command_line()
     if arguments and not arguments[0].startswith("-"):
         name, *arguments = arguments

@@ -1,4 +1,4 @@
-"""Stand-ins for processes, blobs and the mesh, for tests of one job's runner and leader."""
+"""Fake processes, blob storage and networking, for tests of one job's task runner and leader."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ DIGEST = blake3(FUNCTION).digest()
 
 
 def segment_bytes(lo: int, hi: int) -> bytes:
-    """Arguments of tasks [lo, hi): their own numbers."""
+    """Return the arguments of the tasks [lo, hi). Each task's argument is its own number."""
     return json.dumps(list(range(lo, hi))).encode()
 
 
 def result_bytes(lo: int, hi: int) -> bytes:
-    """Results of tasks [lo, hi)."""
+    """Return the results of the tasks [lo, hi). Each result is ten times the task's number."""
     return json.dumps([index * 10 for index in range(lo, hi)]).encode()
 
 
 class FakeChild:
-    """A worker as the runner sees it. The test reads `posted` and says what it answers."""
+    """A fake worker. A test reads the runner's messages in `posted`, and answers with `say`."""
 
     def __init__(self) -> None:
         self.posted: list[tuple[Any, bytes]] = []
@@ -85,17 +85,17 @@ class FakeChild:
             self.die(-9)
 
     def die(self, status: int) -> None:
-        """It ended."""
+        """Simulate the worker's exit with this status."""
         self.status = status
         self.exited.set()
         self.close_channel()
 
     def close_channel(self) -> None:
-        """It closed its descriptors and goes on."""
+        """Simulate a worker that closes its socket but keeps running."""
         self._ended = True
         self._news.set()
 
-    # ---- what it says ----
+    # ---- the worker's messages ----
 
     def say(self, message: wire.Message, body: bytes = b"") -> None:
         assert not self._ended
@@ -104,7 +104,7 @@ class FakeChild:
 
     @property
     def runs(self) -> list[wire.Run]:
-        """Bundles it was given."""
+        """The bundles (batches of tasks) that the runner has sent to this worker."""
         return [message for message, _ in self.posted if isinstance(message, wire.Run)]
 
     def body_of(self, run: wire.Run) -> bytes:
@@ -114,7 +114,7 @@ class FakeChild:
     def finish(
         self, run: wire.Run, hi: int | None = None, lo: int | None = None, elapsed_us: int = 1
     ) -> None:
-        """Report tasks of a bundle."""
+        """Report the tasks [lo, hi) of a bundle as done. The default is the whole bundle."""
         lo, hi = run.lo if lo is None else lo, run.hi if hi is None else hi
         arguments = json.loads(self.body_of(run))[lo - run.first : hi - run.first]
         assert arguments == list(range(lo, hi)), "a bundle with another's arguments"
@@ -130,7 +130,7 @@ class FakeChild:
 
 
 class FakeProcesses:
-    """Starts FakeChilds. `errors`: what the next starts raise."""
+    """Starts `FakeChild` workers. While `errors` is not empty, each start raises its next item."""
 
     def __init__(self) -> None:
         self.children: list[FakeChild] = []
@@ -149,7 +149,7 @@ class FakeProcesses:
 
 
 class FakeScheduler:
-    """Keeps what it was told."""
+    """A scheduler that only records what the runner reports to it."""
 
     def __init__(self) -> None:
         self.results: list[tuple[int, int, int, bytes]] = []
@@ -175,9 +175,7 @@ class FakeScheduler:
 
 
 class Fetches:
-    """Segments of which a runner has only the names: each fetch waits for its gate if there is
-    one.
-    """
+    """Fakes the download of segments (blocks of arguments). Each download waits for `gate`."""
 
     def __init__(self) -> None:
         self.began: list[int] = []
@@ -199,7 +197,7 @@ async def no_requests(
 
 
 class Place:
-    """A runner of fakes, with one stage 0 whose function is here."""
+    """A real `TaskRunner` with fake workers. If `options` is given, stage 0 is defined."""
 
     def __init__(
         self,
@@ -228,7 +226,7 @@ class Place:
         return self.processes.children
 
     def hold(self, first: int, count: int, here: bool = True, stage: int = 0) -> None:
-        """A segment of a stage."""
+        """Give the runner a segment of arguments. If `here` is false, it must be fetched."""
         data = segment_bytes(first, first + count)
         self.runner.store.hold(
             stage, Segment(first, count, len(data)), data if here else None, blake3(data).digest()
@@ -236,12 +234,12 @@ class Place:
 
 
 async def settle() -> None:
-    """Let everything that can run now run (under a MockClock: without a step in time)."""
+    """Wait until all other trio tasks are blocked. A `MockClock` does not advance meanwhile."""
     await trio.testing.wait_all_tasks_blocked()
 
 
 class FakeQueue:
-    """Every peer's outgoing messages, in order; delivered by the test."""
+    """The outgoing messages for all peers, in order. The test itself delivers them."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[PeerId, Any]] = []
@@ -257,7 +255,7 @@ class FakeQueue:
 
 
 class FakeStore:
-    """Pins are counted, nothing else."""
+    """An empty blob store that only records which blobs are unpinned."""
 
     def __init__(self) -> None:
         self.unpinned: list[bytes] = []
@@ -271,7 +269,7 @@ class FakeStore:
 
 
 class FakeData:
-    """Blobs of all peers in one dictionary, as files."""
+    """Keeps the blobs of all peers in one dictionary, and provides them as files on request."""
 
     bytes_per_s: float | None = None
 

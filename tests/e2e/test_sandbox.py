@@ -1,5 +1,6 @@
-"""Honest scripts in the sandbox: what works as it does outside, and what they are told at its
-walls.
+"""Tests well-behaved scripts in the sandbox.
+
+Ordinary operations work as they do outside, and a blocked operation gets an explanation.
 """
 
 from __future__ import annotations
@@ -156,7 +157,7 @@ def test_shares_are_remembered_until_they_are_ended(grid: Grid, tmp_path: Path) 
 
 
 def waiting_sandboxes(peer: Peer, count: int) -> set[str]:
-    """Return the mount namespaces of an idle peer's fork servers, once so many have started."""
+    """Wait until an idle peer has `count` fork servers, and return their mount namespaces."""
     assert peer.process is not None
     pid = peer.process.pid
 
@@ -182,7 +183,8 @@ def test_jobs_with_and_without_the_network_find_their_sandbox_waiting(grid: Grid
     for words in (["--network"], []):
         mounts, network = peer.job(script, *words).out.split()
         assert mounts in waiting
-        waiting.remove(mounts)  # the kernel uses its number again
+        # The kernel may reuse this namespace's number, so it must not match a second time.
+        waiting.remove(mounts)
         assert (network == os.readlink("/proc/self/ns/net")) == bool(words)
 
 
@@ -245,7 +247,7 @@ def nest():
     return own.read_text()
 on_gpu = grid.options(tags=["upg"[::-1]])
 print(grid.submit(sees).result()[0])
-large = [bytes([n]) * (1 << 20) for n in range(12)]  # they travel in shared memory
+large = [bytes([n]) * (1 << 20) for n in range(12)]  # These are sent in shared memory.
 with_gpu, without = on_gpu.map(sees, large), grid.map(sees, large)
 print(set(with_gpu), set(without))
 print(sees()[0], on_gpu.submit(lambda: grid.submit(sees).result()[0]).result())

@@ -1,4 +1,4 @@
-"""The peers that the examples share."""
+"""Provides the peers that all tests of the examples share."""
 
 from __future__ import annotations
 

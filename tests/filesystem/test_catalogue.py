@@ -1,4 +1,4 @@
-"""The catalogue's operations and listings."""
+"""Tests the operations and listings of the catalogue, the table of the files in grid://."""
 
 from __future__ import annotations
 
@@ -82,7 +82,8 @@ def test_two_histories_that_merge_each_other_at_once_lose_nothing() -> None:
 
 def test_files_of_a_catalogue_with_an_impossible_clock_keep_their_contents() -> None:
     ours, theirs = Catalogue(), Catalogue()
-    for name in "xyz":  # entries of our own history that we have not reached
+    # `theirs` gets log entries that claim to be from the history of `ours`, which lacks them.
+    for name in "xyz":
         do(theirs, write(name, blob=name.encode()))
     assert do(ours, merge(theirs)) == 0
     assert "x" not in ours.files

@@ -1,5 +1,6 @@
-"""What a peer finds in its jobs' folder when it starts, however damaged: it starts, tells once, and
-looks no more.
+"""Tests a peer that finds damaged job folders when it starts.
+
+The peer must start anyway, report the damage once, and ignore those folders afterwards.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ JOB = job_id(SIGNED.payload)
 
 
 def load(home: Path) -> JobRegistry:
-    """A peer's start."""
+    """Load the jobs in `home`, as a starting peer does."""
     jobs = JobRegistry(home / "jobs", LEADER.id, JobBoard(), lambda owner: None)
     jobs.load()
     return jobs

@@ -1,6 +1,4 @@
-"""The registry of jobs over restarts of the peer: what goes on, what is failed, what is forgotten,
-what is kept.
-"""
+"""Tests which jobs continue, fail, are forgotten or are kept when a peer restarts."""
 
 from __future__ import annotations
 
@@ -37,7 +35,7 @@ SHOWN = {
 
 
 class Home:
-    """A folder of jobs, and the registry of each of the peer's lives."""
+    """A folder of jobs. Each call of `start` simulates a restart and returns a new registry."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -91,7 +89,8 @@ async def test_job_that_others_hold_is_not_failed(home: Home) -> None:
     jobs.release(JOB)
     assert not home.job.exists()
     home.job.mkdir()
-    (home.job / "spec").write_bytes(codec.encode(SIGNED))  # killed before it was accepted
+    # This is the state that a peer leaves if it is killed before it has accepted the job.
+    (home.job / "spec").write_bytes(codec.encode(SIGNED))
     again = home.start()
     assert again.archived == {}
     assert not home.job.exists()

@@ -1,4 +1,7 @@
-"""What a submission pinned in the store is let go when its job is over, or was never accepted."""
+"""Tests the pins that protect a submission's files from eviction from the blob store.
+
+The pins must be released when the job ends, or if the job is never accepted.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,8 @@ async def test_blobs_of_a_submission_are_pinned_together(tmp_path: Path) -> None
     spec, _, blobs, _ = await submissions(store).accept(submission(tmp_path), "submit:1")
     assert spec.options == job_options({"retries": 2, "timeout": 9.5})
     names = [BlobId(ref.id) for ref in blobs]
-    assert len(store) == len(set(names)) == 3  # all that the job needs wherever it is led
+    # The store has every blob that another machine would need to lead the job.
+    assert len(store) == len(set(names)) == 3
     assert all(store.has(name) and store.pinned(name) for name in names)
     store.unpin("submit:1")
     assert not any(store.pinned(name) for name in names)
@@ -63,7 +67,8 @@ async def test_submission_whose_files_are_gone_pins_nothing(tmp_path: Path) -> N
     broken = submission(tmp_path) | {"code": str(tmp_path / "nothing")}
     with pytest.raises(ControlError, match="can't be read"):
         await submissions(store).accept(broken, "submit:1")
-    assert len(store) == 1  # the pack, which may go now
+    # Only the blob of packed files was stored, and it may be evicted.
+    assert len(store) == 1
     assert not store.pinned(blob_id(b"pack" * 1000))
 
 

@@ -1,4 +1,4 @@
-"""Which machines are told to update, and why."""
+"""Tests which machines are advised to update peergrid, and the reasons that are given."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,8 @@
-"""Claims against a naive twin that counts, task by task, the sweeps in which nobody claimed it."""
+"""Tests `ClaimTable`, which finds the tasks that no peer reports holding ("claims").
+
+The table is compared with a naive model that counts, for each task, the periodic checks (sweeps) in
+which no peer claimed the task.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ def test_only_what_was_unclaimed_both_times_is_requeued() -> None:
 
 
 def test_requeued_range_has_two_more_sweeps() -> None:
-    """It is in the leader's own deque by then, or was given away at once."""
+    """A requeued range is in the leader's queue or was just granted, so it isn't lost yet."""
     claims = ClaimTable()
     missing = {0: [(0, 10)]}
     assert sweeps(claims, missing, 0.0, 2) == [(0, 0, 10)]
@@ -207,11 +211,11 @@ def test_many_claimants_are_heard_less_often_and_kept_longer() -> None:
     for peer in peers:
         claims.claim(peer, {0: [(0, 1)]}, 100.0)
     assert claims.pace() == 4 * limits.HEARTBEAT_S
-    # the leader's load stays
+    # The rate of heartbeats that reach the leader stays within its limit.
     assert len(peers) / claims.interval_s <= limits.CLAIMANTS_MAX / limits.HEARTBEAT_S
     claims.sweep({}, {}, 100.0 + 1.5 * limits.LEASE_S)
     assert len(claims.peers()) == len(peers)
     claims.sweep({}, {}, 100.0 + 4 * limits.LEASE_S + 0.1)
     assert claims.peers() == []
-    # whoever comes back may not have been told otherwise
+    # The interval stays long, because a returning peer may not have heard of a shorter one.
     assert claims.pace() == 4 * limits.HEARTBEAT_S

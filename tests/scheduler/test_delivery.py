@@ -1,4 +1,4 @@
-"""Results on their way to a reader: each once, in order, under credit."""
+"""Tests that results reach their reader once each, in order, and within the flow-control limit."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_one_item_may_be_larger_than_the_credit() -> None:
 
 
 def test_what_costs_nothing_is_not_counted() -> None:
-    """Failures and cancellations of a million tasks."""
+    """Failures and cancellations have size 0, so any number of them passes flow control."""
     delivery: Delivery[str] = Delivery(True, CREDIT)
     for n in range(100):
         delivery.add(n, n + 1, 0, "x")
@@ -84,7 +84,9 @@ class Twin(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.real: Delivery[int] = Delivery(self.ordered, CREDIT)
-        self.added: list[tuple[int, int, int]] = []  # lo, hi, size: the item is its position here
+        # Each entry is (lo, hi, size). The item that is delivered is the entry's index in this
+        # list.
+        self.added: list[tuple[int, int, int]] = []
         self.out: list[tuple[int, int, int]] = []
         self.consumed_bytes = 0
         self.pool = list(range(0, 90, 3))

@@ -1,4 +1,7 @@
-"""A fixed share of what `python -m tests.security.fuzz` does, and under `full` all of it."""
+"""Runs the fuzzers of `python -m tests.security.fuzz` with a fixed seed.
+
+The cases that are marked `full` try many more inputs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member signs false admissions, so that `--verify` takes its keys for other people's."""
+"""Tests a member that signs false admissions, so that `--verify` counts it as several people."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def renewed(by: Membership, whom: Membership, old: Chain, new: Chain) -> Admitte
 
 
 def disguised(puppet: Membership) -> Chain:
-    """Return a chain that makes Mallory's key a machine of her puppet."""
+    """Return a chain that presents the attacker Mallory as a machine of an owner she invented."""
     return puppet.admit(MALLORY.identity.public, MALLORY.roles, puppet.owner, NOW_S)
 
 
@@ -76,6 +76,6 @@ def test_each_use_of_an_admins_invite_is_an_owner() -> None:
 def test_a_renewal_that_is_not_known_yet_gives_no_owner() -> None:
     founded = self_admitted(FOUNDER.chain, FOUNDER.identity, "", ROOT, NOW_S)
     assert told(founded).origin(member(FOUNDER, 10).chain) == ()
-    # `grid join --new-identity`
+    # The founder certifies a new key for itself, as `grid join --new-identity` does.
     copy = FOUNDER.admit(MALLORY.identity.public, FOUNDER.roles, FOUNDER.owner, NOW_S)
     assert told(founded).origin(copy) == copy

@@ -1,5 +1,7 @@
-"""The validator alone against saboteurs: the worlds of `simulations.experiments.sabotage`, cheap
-enough for many seeds.
+"""Tests the validator of `--verify` in isolation, against peers that return false results.
+
+The scenarios come from `simulations.experiments.sabotage`, and are cheap enough to run with many
+seeds.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ def job(
     rng: random.Random,
     total: Counter[str],
 ) -> bool:
-    """Run a job of which the last two peers are saboteurs. Return whether it has finished."""
+    """Run a job in which the last two peers are saboteurs. Return whether the job finished."""
     validator, begun, runs, relied = (
         validator_of(Trust(quarantined=caught), rng),
         0,

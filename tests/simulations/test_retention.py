@@ -1,5 +1,6 @@
-"""Ended jobs in a simulated grid: they outlive a crash, expire by each machine's clock, and are
-forgotten.
+"""Tests how long a simulated grid keeps ended jobs.
+
+They survive a crash, expire according to each machine's own clock, and are then forgotten.
 """
 
 from __future__ import annotations

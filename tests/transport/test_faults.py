@@ -1,5 +1,7 @@
-"""Faults at large: real processes killed and stopped, a mesh of five under random cuts and deaths,
-hostile addresses.
+"""Tests the transport under faults.
+
+The faults are real processes that are killed or suspended, random network cuts and crashes among
+five peers, and hostile addresses.
 """
 
 from __future__ import annotations
@@ -70,7 +72,7 @@ async def test_process_killed() -> None:
         assert await mesh.request(peer, b"?", 10) == b"?"
         await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
         child.send_signal(signal.SIGKILL)
-        # reset or closed by its kernel: no timeout needed
+        # The kernel closes the killed process's connection, so no timeout is needed to notice.
         await handler.until(lambda: handler.count("down"), within_s=5)
         with pytest.raises(PeerUnreachable):
             await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
@@ -79,7 +81,7 @@ async def test_process_killed() -> None:
 @pytest.mark.long
 @pytest.mark.real
 async def test_process_stopped() -> None:
-    """SIGSTOP: the kernel still acknowledges everything, only silence tells."""
+    """After SIGSTOP the kernel still acknowledges all data, so only a timeout reveals the fault."""
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
         peer = Grid().member(2).identity.id
         await mesh.connect(peer, [address])
@@ -95,9 +97,7 @@ async def test_process_stopped() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 async def test_mesh_under_random_faults(autojump_clock: Any, grid: Grid, seed: int) -> None:
-    """After cuts, one-way cuts and deaths heal, every kept pair has one connection that both ends
-    agree on.
-    """
+    """After network cuts and crashes end, peers that want a connection agree on exactly one."""
     rng = random.Random(seed)
     world = World(memory=True, latency_s=0.005, jitter_s=0.02)
     assert world.memory is not None
@@ -168,7 +168,8 @@ def test_addresses(text: str, address: Address | None) -> None:
 
 @pytest.mark.parametrize("host", ["x" * 64 + ".example", "a..b", "\0", ".", "é" * 70])
 async def test_host_that_cannot_be_one(host: str) -> None:
-    with trio.fail_after(20), pytest.raises(OSError, match=r".*"):  # the resolver's words vary
+    # Any message is accepted, because the resolver's wording varies.
+    with trio.fail_after(20), pytest.raises(OSError, match=r".*"):
         await open_stream(RealNetwork(), (host, 1))
 
 
@@ -181,7 +182,7 @@ def test_address_book_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(book.get(PeerId(bytes([4]) * 20))) == 4
     hello = Hello(identity(1).public, b"", (), PEER, address="0.0.0.0:4743")
     book.learn_from(hello, ("10.1.1.1", 50_000), dialled=False)
-    # its own idea of its host is of no use, ours is
+    # The peer reported the useless host 0.0.0.0, so the host that it connected from is used.
     assert book.get(hello.id) == [("10.1.1.1", 4743)]
     book.learn_from(hello, ("10.1.1.1", 4744), dialled=True)
     assert book.get(hello.id) == [("10.1.1.1", 4744), ("10.1.1.1", 4743)]

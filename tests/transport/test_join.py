@@ -1,4 +1,4 @@
-"""Joining with an invite, and every way that fails."""
+"""Tests joining a grid with an invite, and every way in which that can fail."""
 
 from __future__ import annotations
 
@@ -48,7 +48,8 @@ async def test_joins_and_connects(clock: Any, world: World, grid: Grid) -> None:
             event for event in one.handler.events if event[0] == "admit"
         )
         assert (who, invite_key, key) == (JOINER.id, invite.key.public, JOINER.public)
-        assert (hello.chain, hello.name, hello.address) == ((), "", "")  # it told nothing else
+        # The joining machine's hello reveals nothing else about it.
+        assert (hello.chain, hello.name, hello.address) == ((), "", "")
         assert one.mesh.counters["joins"] == 1
 
 
@@ -130,7 +131,7 @@ async def test_another_grid_answers(clock: Any, world: World, grid: Grid) -> Non
 
 
 async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> None:
-    """The other member, which doesn't know the invite, must not hide the reason."""
+    """A refusal by a member that doesn't know the invite must not hide the version mismatch."""
     async with peers(world, grid, 1) as (one,), trio.open_nursery() as nursery:
         listener = await world.network("old").listen_stream(world.any_port("old"))
 
@@ -157,7 +158,7 @@ async def test_expired_invite_sends_nothing(clock: Any, world: World, grid: Grid
 
 
 async def test_stranger_without_the_invites_key(clock: Any, world: World, grid: Grid) -> None:
-    """Who saw an invite's public key in the DHT can't use it."""
+    """Knowing an invite's public key, which is visible in the DHT, is not enough to join."""
     async with peers(world, grid, 1) as (one,):
         one.handler.admitter = admit_by(one.mesh._membership)
         invite = invite_to(grid, one.address)

@@ -1,4 +1,4 @@
-"""Noise XX against the published vectors, and its refusal of everything out of order."""
+"""Tests the Noise XX handshake with the published vectors, and with steps that are out of order."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_rekey_follows_the_specification() -> None:
     state.encrypt(b"", b"one")
     state.rekey()
     expected = CipherState(new_key)
-    expected.n = 1  # the counter goes on
+    expected.n = 1  # The counter is not reset.
     sealed = state.encrypt(b"", b"two")
     assert sealed == expected.encrypt(b"", b"two")
     other.n = 1

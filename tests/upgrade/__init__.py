@@ -1,1 +1,1 @@
-"""The upgrade guard: what a release offered keeps working, and what it stored opens whole."""
+"""Tests that the interfaces of earlier releases keep working and their stored data still opens."""

@@ -1,13 +1,13 @@
 """Make the homes in `homes/` with the real releases: `python -m tests.upgrade.make_homes`.
 
 The releases are built from git history, or taken from where they are installed (see
-`releases.python_of`). They run unchanged but for what would tie a home to its machine, its day
-and its Python:
+`releases.python_of`). They run with a few changes, so that a home does not depend on the machine,
+the date or the Python version:
 
 - The host is called "old".
 - Certificates last a century instead of a year.
-- The running job is submitted once for each of PYTHONS, and the peer takes each of these versions
-  for its own. Until the peer stops, the job only calls a built-in function, so its log holds no
+- The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
+  as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
   bytecode. When the project supports another Python, add it to PYTHONS and run this again.
 """
 
@@ -31,7 +31,7 @@ from tests.upgrade.releases import FIRST, SECOND, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
-"""A fixed folder, so that the paths which the homes remember say nothing of this machine."""
+"""A fixed folder, so that the paths stored in the homes reveal nothing about this machine."""
 LEFT_OUT = {"machine.json", "port", "lock", "peer.log", "workspaces"}
 """Names in a home that belong to one machine or one run."""
 
@@ -172,7 +172,8 @@ def main() -> None:
         for commit, python in pythons.items():
             ids[commit] = fill(Release(commit, python, WORK / commit))
             pack(WORK / commit, commit)
-        # The second release sets a job aside at the second start at which it can't read it.
+        # The second release moves an unreadable job aside only after failing to read it at two
+        # starts.
         upgraded, ids[SET_ASIDE] = Release(SECOND, pythons[SECOND], WORK / FIRST), ids[FIRST]
         for _ in range(2):
             with upgraded.serving():

@@ -1,6 +1,7 @@
-"""We understand the messages of earlier releases, and ours have the layout that they expect.
+"""Tests that we can decode the messages of earlier releases, and that they can decode ours.
 
-The golden bytes of a type come from the first release that had it, from 871222d on.
+The expected bytes of each type come from release 871222d, or from the later release that introduced
+the type.
 """
 
 import typing
@@ -16,7 +17,7 @@ from tests.upgrade.probes import messages
 
 
 def begins_with(new, old):
-    """Return whether two decoded values are equal, but for fields added at the ends of arrays."""
+    """Return whether two decoded values are equal, ignoring fields added at the ends of arrays."""
     if isinstance(old, list):
         return isinstance(new, list) and len(new) >= len(old) and all(map(begins_with, new, old))
     if isinstance(old, dict):
@@ -54,7 +55,7 @@ def test_tags_and_the_order_types_and_limits_of_fields_hold():
 
 
 def test_signed_values_and_invites_have_exactly_the_bytes_of_871222d():
-    # That release checks a signature against its own encoding, so one more field makes it refuse.
+    # Release 871222d re-encodes a value to check its signature, so any added field would fail.
     assert dict(messages.signed()) == snapshot.load("signed")
 
 

@@ -1,4 +1,4 @@
-"""Tasks that use up memory (real processes)."""
+"""Tests the memory limit of tasks, with real processes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_greedy_task_gets_a_memory_error(pool: WorkerPool, setup: wire.Set
 
 
 async def test_memory_of_subprocesses_counts(pool: WorkerPool, setup: wire.Setup) -> None:
-    """Each is under the limit of its own, together they are over it: the watch kills them."""
+    """Each subprocess is under the limit, but their total is over it, so they are killed."""
 
     def task(x: int) -> None:
         import os
@@ -111,7 +111,7 @@ async def test_pages_that_forks_share_count_once(
 
 @pytest.mark.long
 async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup) -> None:
-    """They are another process' memory: with a subprocess' own they would be over the limit."""
+    """If the shared arguments were added to the subprocess's memory, it would exceed the limit."""
 
     def task(data: memoryview) -> int:
         import subprocess
@@ -140,7 +140,7 @@ async def test_shared_arguments_do_not_count(pool: WorkerPool, setup: wire.Setup
 
 
 class Shared:
-    """150 MiB, used where they lie."""
+    """An argument of 150 MiB that a worker uses in place, without copying it."""
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return memoryview, (pickle.PickleBuffer(b"\1" * (150 << 20)),)
@@ -166,7 +166,7 @@ def test_sizes_of_this_process() -> None:
     import os
 
     before = resources.own_bytes(os.getpid())
-    # fresh pages, unlike malloc's
+    # mmap always gives new pages, whereas malloc may reuse pages that the process has.
     with mmap.mmap(-1, 64 << 20, mmap.MAP_SHARED if HAS_PROC else mmap.MAP_PRIVATE) as block:
         block.write(b"x" * (64 << 20))
         assert resources.own_bytes(os.getpid()) - before > 60 << 20

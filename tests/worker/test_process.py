@@ -1,4 +1,4 @@
-"""The peer's end of a child's channel, against a socket that plays the child."""
+"""Tests the daemon's end of the connection to a child process."""
 
 # ruff: noqa: ASYNC230 - small files and short programs
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tests.worker.conftest import Tasks, poll
 
 @pytest.fixture
 async def pair(nursery: trio.Nursery) -> AsyncIterator[tuple[Child, Channel]]:
-    """A child with its writer running, and the other end."""
+    """Provide a `Child` whose writer task is running, and the other end of its socket."""
     ours, theirs = socket.socketpair()
     child = Child("worker", ours, None)
     nursery.start_soon(child.write)
@@ -72,7 +72,7 @@ async def test_cancelled_reader_loses_nothing(pair: tuple[Child, Channel]) -> No
 
 @pytest.mark.real
 async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
-    """What it reports is not piled up here."""
+    """A child's unread results must not pile up in the daemon's memory."""
 
     def task(x: int) -> bytes:
         return bytes(100 << 10)
@@ -92,13 +92,14 @@ async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
     assert tasks.child.progress()[0] < 45
     await tasks.finish(bundle)
     returned = [message.lo for message in tasks.frames if isinstance(message, wire.Returned)]
-    assert len(tasks.results) == (returned[0] if returned else 50)  # it took long
+    # A slow bundle may have returned its unstarted tasks.
+    assert len(tasks.results) == (returned[0] if returned else 50)
 
 
 @pytest.mark.real
 @pytest.mark.long
 async def test_argument_of_200_megabytes(tasks: Tasks, tmp_path: object) -> None:
-    """It comes as a file that the worker maps."""
+    """The argument is passed as a file, which the worker maps into memory."""
     parts, _ = serialize.dump_segment([b"x" * (200 << 20)])
     path = f"{tmp_path}/argument"
     with open(path, "wb") as file:
@@ -108,4 +109,5 @@ async def test_argument_of_200_megabytes(tasks: Tasks, tmp_path: object) -> None
     await tasks.finish(1)
     assert tasks.results == {0: 200 << 20}
     await tasks.finish(await tasks.start(["y"], first=1))
-    await poll(lambda: tasks.child.rss_bytes() < 60 << 20)  # it did not keep it
+    # The worker must have released the large argument.
+    await poll(lambda: tasks.child.rss_bytes() < 60 << 20)

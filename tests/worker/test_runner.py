@@ -1,5 +1,7 @@
-"""A job's place on one peer, with fake workers: no range is lost or run twice, whatever ends a
-worker.
+"""Tests `TaskRunner`, which runs one job's tasks on one peer, with fake workers.
+
+However a worker ends, no task may be lost or run twice. A bundle is a batch of tasks that is sent
+to a worker, and a segment holds the arguments of consecutive tasks.
 """
 
 from __future__ import annotations
@@ -62,12 +64,12 @@ def held(runner: TaskRunner, stage: int = 0) -> list[tuple[int, int]]:
 
 
 def known_pace(place: Place, per_task_s: float, stage: int = 0) -> None:
-    """As if bundles of 1000 such tasks had been measured."""
+    """Pretend that a bundle of 1000 tasks was measured at `per_task_s` seconds for each task."""
     place.runner.store.stages[stage].pace.record(1000, 1000 * per_task_s)
 
 
 async def started(place: Place, tasks: int, segment: int = 0) -> FakeChild:
-    """Tasks are queued, and the first worker runs its first bundle."""
+    """Queue `tasks` tasks, and return the first worker once it has received its first bundle."""
     segment = segment or tasks
     for first in range(0, tasks, segment):
         place.hold(first, min(segment, tasks - first))
@@ -269,7 +271,7 @@ async def test_worker_that_dies_between_tasks_costs_nothing(
 async def test_task_that_can_not_even_begin_is_given_up(
     make: Make, scheduler: FakeScheduler
 ) -> None:
-    """Its arguments crash the worker as they are loaded: nothing ever runs."""
+    """Loading the task's arguments crashes the worker, so the task never starts."""
     place = make()
     await started(place, 10)
     for _ in range(limits.RETRIES_LOST_MAX):
@@ -467,7 +469,7 @@ async def test_dropped_part_of_a_bundle_does_not_come_back_with_its_dead_worker(
 async def test_drop_of_a_bundle_ahead_asks_it_back_and_spares_what_runs(
     make: Make, scheduler: FakeScheduler
 ) -> None:
-    """The bundle that runs is of another stage, and wanted."""
+    """The running bundle belongs to another stage, whose results are still wanted."""
     place = make()
     known_pace(place, 1e-5)
     place.runner.store.add_stage(
@@ -522,7 +524,8 @@ async def test_bundle_given_back_behind_its_last_result_is_over(
     run = child.runs[0]
     child.finish(run, hi=run.lo + 10)
     child.say(wire.Returned(run.bundle, run.lo + 10, 1))
-    child.say(wire.Returned(run.bundle, run.lo + 10, 1))  # of a bundle that is no more: nothing
+    # A message about a bundle that has already ended must be ignored.
+    child.say(wire.Returned(run.bundle, run.lo + 10, 1))
     await settle()
     assert held(place.runner) == [(run.lo + 10, 10_000)]
     assert run.bundle not in place.runner.workers[0].bundles
@@ -639,7 +642,7 @@ async def test_prints_reach_the_uplink(make: Make, scheduler: FakeScheduler) -> 
     assert scheduler.prints == [b"hello"]
 
 
-# ---- segments that are elsewhere ----
+# ---- segments that must be fetched ----
 
 
 async def test_segment_is_fetched_and_its_tasks_run_first(make: Make) -> None:

@@ -1,4 +1,4 @@
-"""Whom a thief asks, and when."""
+"""Tests which peer an idle peer (the thief) asks for tasks, and when it asks."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_who_will_poke_is_not_asked_again_at_once() -> None:
 
 
 def test_leader_that_many_ask_is_asked_less_often() -> None:
-    """A thousand peers without work would ask their leader a thousand times a second."""
+    """Without pacing, a thousand idle peers would ask their leader a thousand times a second."""
     made = thief(J)
     now_s, asks = 0.0, 0
     while now_s < 80:
@@ -154,7 +154,7 @@ def test_poke_ends_the_backoff() -> None:
 
 
 def test_poke_that_overtakes_the_answer_is_not_forgotten() -> None:
-    """The leader answered "nothing" and had work a moment later."""
+    """The leader answers "nothing", but its later notice of new work (a poke) arrives first."""
     made = thief(J)
     victim(made, 0.0)
     made.poked(J, LEADER, 0.0)
@@ -192,7 +192,7 @@ def test_hints_are_asked_one_after_the_other_without_a_pause() -> None:
 
 
 def test_hints_of_hints_are_not_followed() -> None:
-    """Two peers that name each other would keep a thief busy for ever."""
+    """Otherwise two peers that refer thieves to each other would keep a thief busy forever."""
     made = thief(J)
     victim(made, 0.0)
     made.refused(J, (A,), 0.0)
@@ -269,7 +269,7 @@ def test_only_who_has_something_to_give_is_named() -> None:
 
 
 def test_holder_is_not_named_to_more_thieves_than_it_can_serve() -> None:
-    """A thousand peers look for work and one has some: it is not asked a thousand times."""
+    """If a thousand peers look for tasks and one peer has some, only a few are referred to it."""
     made = referrals({A: 1000})
     named = sum(made.choose(thief, 0.0) == (A,) for thief in PEERS)
     assert named == 10
@@ -292,7 +292,7 @@ def test_who_is_not_allowed_is_not_named() -> None:
 
 
 def test_thief_is_sent_to_the_same_few_who_are_sent_to_it() -> None:
-    """All have as much: each is drawn to about ten of two hundred, its partners to it."""
+    """If all peers have equally many tasks, each peer deals with only a few fixed partners."""
     surplus = dict.fromkeys(PEERS, 1 << 20)
     partners: dict[PeerId, set[PeerId]] = {peer: set() for peer in PEERS}
     asked: Counter[PeerId] = Counter()
@@ -318,8 +318,9 @@ def test_who_has_much_more_is_found_by_all() -> None:
 
 
 class AnyOrder(RuleBasedStateMachine):
-    """Whatever comes in whatever order: one ask a job, never before its time, and none
-    forgotten.
+    """Applies events in any order, and checks the policy's rules.
+
+    Each job has at most one request in flight, no request is made early, and no job is forgotten.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""A job's workspaces on one peer."""
+"""Tests the workspaces (folders and processes) that a job has on one peer."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SPEC = msgspec.structs.replace(spec(), python=python_minor())
 
 
 class Pool:
-    """Gives each job fake processes, which take a while to end."""
+    """A worker pool that gives each job fake processes, which take a while to end."""
 
     async def open_job(self, **_: Any) -> Any:
         await trio.lowlevel.checkpoint()

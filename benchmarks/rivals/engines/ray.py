@@ -1,5 +1,7 @@
-"""Ray on this machine: tasks, its multiprocessing pool for short ones, its object store for
-arrays.
+"""The benchmark's adapter for Ray, running on this machine.
+
+It uses Ray's tasks in general, Ray's multiprocessing pool for short tasks, and Ray's object store
+for arrays.
 """
 
 from __future__ import annotations
@@ -15,11 +17,11 @@ STORE_BYTES = 2 << 30
 STORE_MANY_BYTES = 100 << 20
 NODES_READY_S = 300
 ADDRESS = "127.0.0.2"
-"""Loopback: for 127.0.0.1 Ray would take the address of a network interface."""
+"""A loopback address. Ray would replace 127.0.0.1 with the address of a network interface."""
 
 
 class Ray(Engine):
-    """`ray.init` without its dashboard."""
+    """A local Ray cluster without a dashboard."""
 
     name = "ray"
     modules = ("ray",)
@@ -28,7 +30,8 @@ class Ray(Engine):
 
     def start(self) -> None:
         ray = self._import()
-        ray.init(  # "local": never one that another program left running
+        # The address "local" starts a new cluster, even if another program left one running.
+        ray.init(
             address="local", num_cpus=self.workers, include_dashboard=False, log_to_driver=False, logging_level="ERROR",
             object_store_memory=STORE_BYTES, _node_ip_address=ADDRESS,
         )  # fmt: skip
@@ -58,7 +61,7 @@ class Ray(Engine):
 
     def _import(self) -> Any:
         os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-        # else `uv run` above us makes it build an environment
+        # Otherwise Ray builds an environment when the benchmark was started with `uv run`.
         os.environ.setdefault("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
         os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
         import ray
@@ -70,7 +73,7 @@ class Ray(Engine):
 
     @property
     def pool(self) -> Any:
-        """Its actors ask for no CPU, so that plain tasks run beside them."""
+        """Ray's multiprocessing pool. Its actors reserve no CPU, so plain tasks can still run."""
         if self._pool is None:
             from ray.util.multiprocessing import Pool
 

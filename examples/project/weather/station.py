@@ -1,4 +1,4 @@
-"""One station's file."""
+"""Summarises the CSV file of one weather station."""
 
 import csv
 import json
@@ -9,7 +9,7 @@ NAMES = json.loads(resources.files(__package__).joinpath("names.json").read_text
 
 
 def summarise(path):
-    """Name, coldest and warmest day of a station, in `unit`."""
+    """Return the station's name and its lowest and highest temperature, in `unit`."""
     with open(path, newline="") as file:
         days = [float(row["temperature"]) for row in csv.DictReader(file)]
     if unit == "F":

@@ -39,10 +39,10 @@ from grid.api.folders.local_copy import LocalCopy, open_inodes, removals
 from grid.api.pickling import serialize
 
 EAGER_BYTES_MAX: Final = 64 << 20
-"""The total size of the files that layers contain directly.
+"""The limit on the total size of the files that are stored inside the layers themselves.
 
-Any further file is deferred: it is stored as a separate blob, which a worker downloads only when a
-task needs the file.
+Any file beyond this limit is deferred: it is stored as a separate blob, which a worker downloads
+only when a task needs the file.
 """
 LAYERS_MAX: Final = 32
 """The number of layers at which the newest ones are merged. A new worker fetches layers one by one,
@@ -203,11 +203,11 @@ class LayerBuilder:
         return layer
 
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
-        """Drop the layers that will be merged into the next one.
+        """Drop the newest layers, which are about to be merged into the layer that is being built.
 
-        `earlier` maps each name in the next layer to the state that it had before that layer.
-        Return `earlier` extended to cover the dropped layers, so that it gives the states before
-        all of them.
+        `earlier` maps each name in the layer that is being built to its state before that layer.
+        The result also covers the names in the dropped layers, and gives each name's state before
+        the oldest dropped layer.
         """
         sizes = [len(record.before) for record in self._records]
         joins = (

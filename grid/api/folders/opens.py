@@ -42,8 +42,8 @@ flags of all such opens.
 """
 missing: set[str] = set()
 """The absolute paths where the task looked for a file and found none. If the task then writes such
-a file, the contents may depend on the file's absence. The file is therefore treated as if the task
-had read and modified it.
+a file, what it writes may depend on the file having been absent. The file is therefore treated as
+if the task had read and modified it.
 """
 read_first: set[str] = set()
 """The absolute paths that were opened for reading before any write. They are used only if inotify
@@ -93,7 +93,7 @@ def note_modes(root: str, spool: str) -> None:
 
 
 def complete() -> None:
-    """Add the appends that the kernel has reported to `opened`.
+    """Extend `opened` with the appends that the kernel has reported.
 
     Entries that were recorded from Python's own calls are more precise, so they are not
     overwritten.

@@ -123,8 +123,8 @@ class SavedFiles:
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
             chunks = known.get(state) or _store(path)
-            # A file from the current clock tick could change again and keep the same state, so its
-            # chunks must not be reused.
+            # A file that was modified in the current clock tick could change again without getting
+            # a new timestamp, so its chunks must not be reused.
             if state.changed_ns < now_ns:
                 self._chunks[state] = chunks
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))

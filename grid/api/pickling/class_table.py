@@ -48,7 +48,8 @@ class ClassTable:
     def watch(self, capture: Callable[[type], Any]) -> None:
         """Start to detect changes in the classes that are added to the table after this call.
 
-        `capture` takes a class and returns a snapshot of it that has a `changed(class_)` method.
+        `capture` takes a class and returns a snapshot of the class. The snapshot must have a
+        `changed(class_)` method.
         """
         self._capture = capture
 

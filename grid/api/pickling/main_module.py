@@ -72,8 +72,8 @@ class Rest(typing.NamedTuple):
     refers to the module itself.
     """
     submodules: tuple[str, ...]
-    """The submodules to import, because the script's functions reach them as attributes of a
-    package.
+    """The submodules that must be imported, because the script's functions access them as
+    attributes of their package.
     """
     values: dict[str, bytes]
     """The pickle of each global variable that the script's functions use, by name."""
@@ -212,7 +212,8 @@ class TaskMain(types.ModuleType):
     def _define(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
 
-        Unpickling a global variable can trigger this early, through `__getattr__`.
+        Unpickling a global variable that refers to one of them can call this method early, through
+        `__getattr__`.
         """
         data, self.definitions = self.definitions, b""
         if data:
@@ -247,8 +248,8 @@ def namespace() -> dict[str, Any]:
 
 
 loaded_classes: weakref.WeakValueDictionary[bytes, type] = weakref.WeakValueDictionary()
-"""The classes that were loaded with arguments or results, by their key in the `ClassTable`. `enter`
-replaces this table, because each `TaskMain` has its own.
+"""The classes that were loaded with arguments or results, by their key in the `ClassTable`. Each
+`TaskMain` has its own such table, so `enter` rebinds this variable.
 """
 
 

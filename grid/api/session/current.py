@@ -98,9 +98,7 @@ def current() -> Session:
 
 
 def start() -> Session:
-    """Start a session with an embedded grid or in-process tasks. The caller must hold
-    `starting`.
-    """
+    """Start a session with an embedded grid or in-process tasks. Needs the lock `starting`."""
     global _embedded
     if wants_in_process():
         from grid.api.session.in_process import InProcess

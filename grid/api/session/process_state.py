@@ -8,7 +8,7 @@ by one `Aspect`.
 
 - If nothing differs, only the function's own pickle is sent.
 - After a failure, the script is run again and its calls are matched with recorded results by their
-  bytes. The same script must therefore produce the same bytes in every run.
+  pickles. The same script must therefore produce the same pickles in every run.
 - `changed` is called for every `submit`, so it should take no more than a microsecond.
 """
 

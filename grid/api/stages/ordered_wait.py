@@ -27,8 +27,8 @@ from grid.api.stages.submit_stage import GridFuture
 _base: Any = _standard
 
 WINDOW_MAX = 1024
-"""The number of futures above which `wait` returns all finished ones. A loop that got them one at a
-time would take quadratic time.
+"""If `wait` is given more futures than this, it returns all that have finished. A loop that
+received so many futures one at a time would take quadratic time.
 """
 
 _standard_wait = concurrent.futures.wait

@@ -54,9 +54,7 @@ class SubmitStage(Stage):
         name: str,
         options: wire.Options,
     ) -> None:
-        """Open a stage for `function`. `args` holds the values of all arguments of the first
-        call.
-        """
+        """Open a stage for `function`. `args` holds all argument values of the first call."""
         self._futures: dict[int, GridFuture] = {}
         super().__init__(
             session,
@@ -285,9 +283,7 @@ class GridFuture(OrderedFuture):
         return self.settled >= 0 or (self.waits_in_session and self._session.poll(self.is_settled))
 
     def add_done_callback(self, fn: Callable[[concurrent.futures.Future[Any]], object]) -> None:
-        """Have `fn` called with this future when it is done, starting the callback thread if
-        needed.
-        """
+        """Have `fn` called when this future is done. This starts the callback thread if needed."""
         if self.waits_in_session and self.settled < 0:
             self._session.start_threads()
         super().add_done_callback(fn)

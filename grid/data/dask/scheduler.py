@@ -47,8 +47,10 @@ def dask_task(number: int, node: Any, inputs: Parts, split: bool) -> Any:
     """Compute `node` from its `inputs`. This function runs as a task.
 
     If `split` is true, later nodes read only single items of the result, so each large item is
-    stored separately. `number` is not used here. It makes the calls of two equal nodes differ in
-    the job's log, because such nodes need not have equal results.
+    stored separately.
+
+    `number` is unused, and only makes each call unique. Two equal nodes may have different results,
+    so a restarted script must be able to tell their recorded calls apart.
     """
     result = node(dict(enumerate(load(inputs))))
     return (

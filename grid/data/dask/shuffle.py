@@ -37,7 +37,7 @@ class Written(list[tuple[int, str, int]]):
     """The blobs of one writer. Each entry holds the number of the last reader that has a share in
     the blob, and the blob's name and size.
 
-    A reader gets the lists of all writers as its argument, but needs only one blob from each list.
+    A reader's argument holds every writer's list, but the reader needs only one blob from each.
     The entries are therefore plain tuples. If they were `grid.Ref`s, all blobs would be fetched for
     every reader.
     """

@@ -43,17 +43,13 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
 
 
 def at_word(message: str, text: str, word: str) -> SqlError:
-    """Return an error that underlines the first occurrence of `word` in the query `text`, if
-    any.
-    """
+    """Return an error that underlines the first `word` in the query `text`, if there is one."""
     token = next((token for token in tokens(text) if token.value.lower() == word.lower()), None)
     return SqlError(message) if token is None else at(message, text, token.start, token.end)
 
 
 def explained(error: BaseException, text: str) -> SqlError:
-    """Translate an exception that DataFusion raised for the query `text` into a readable
-    SqlError.
-    """
+    """Turn an exception that DataFusion raised for the query `text` into a readable SqlError."""
     said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
     if found := re.match(
         r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said

@@ -171,26 +171,20 @@ class Archive(Mapping[JobId, ArchivedJob]):
     # ---- adding and updating ----
 
     def add(self, ended: ArchivedJob) -> None:
-        """Add a job or replace its outcome. The caller must already have written the job's
-        folder.
-        """
+        """Add a job or replace its outcome. The job's folder must already be written."""
         self._cache(ended)
         self._tombstones.drop(ended.job)
         self.refresh(ended.job)
 
     def refresh(self, job: JobId) -> None:
-        """Update the index after a job's folder has changed. Do nothing if the job isn't
-        archived.
-        """
+        """Update the index after a job's folder has changed, if the job is archived."""
         if (ended := self.get(job)) is not None:
             self._index.put([self._record(job, ended.spec, ended.outcome, ended.shown)])
             self._pin_files(job)
             self._index.compact()
 
     def mark_fetched(self, job: JobId) -> None:
-        """Record that a job's owner has downloaded its results. The job need not be archived
-        yet.
-        """
+        """Record that a job's owner has downloaded its results, even if it isn't archived yet."""
         mark = self._folder / job.hex() / folders.FETCHED
         with contextlib.suppress(OSError):
             mark.touch(exist_ok=False)
@@ -295,9 +289,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._unpin(pins_of(job))
 
     def _tidy(self) -> None:
-        """Drop the oldest tombstones over the limit, and compact the index and the tombstone
-        file.
-        """
+        """Drop the oldest tombstones over the limit, and compact the index and tombstone files."""
         tombstones = self._tombstones.entries
         for job in list(islice(tombstones, max(0, len(tombstones) - TOMBSTONES_MAX))):
             self._tombstones.drop(job)
@@ -344,8 +336,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
     def matching(self, text: str, count: int) -> list[JobId]:
         """Return the jobs that `text` may refer to, either by name or by a prefix of the id.
 
-        Up to `count` jobs of each kind are returned, and the newest are preferred among those that
-        match by name. Names are compared by their hashes, so the caller must check the real names.
+        The result has up to `count` matches by name, preferring the newest jobs, and up to `count`
+        matches by id. Names are compared by their hashes, so the caller must check the real names.
         """
         wanted, prefix = name_hash(text), text.lower()
         named = (entry for entry in self.listed() if entry.name_hash == wanted)

@@ -27,8 +27,8 @@ ALONE: Final = "alone"
 END: Final = "end"
 """The file with the signed announcement that the job has ended."""
 LINEAGE: Final = "lineage"
-"""The file with the signatures that prove that this peer may store a replica of the job's log. The
-file exists only if the spec itself doesn't list this peer as a replica.
+"""The file of signatures which prove that this peer may store a replica of the job's log. The file
+exists only if the spec itself doesn't list this peer as a replica.
 """
 HISTORY: Final = "branch"
 """The file that names the branch to which the folder's output belongs.

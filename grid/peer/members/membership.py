@@ -197,7 +197,7 @@ def check_still_member(home: Home, membership: Membership) -> None:
             why = "an admin has revoked it"
         elif any(certificate.signature in known.void for certificate in membership.chain):
             why = (
-                "the invite that let it in was also used by another machine, or the invite or "
+                "its invite was also used by another machine, or the invite or "
                 "the inviting machine was revoked"
             )
         elif known.is_revoked(membership.chain):

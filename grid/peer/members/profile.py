@@ -43,10 +43,10 @@ so that the info fits into a datagram.
 """
 SLOTS_S: Final = 1.0
 """The time that other peers get to report their slots. It is short because a user's script is
-waiting for the total.
+waiting to learn the grid's total number of slots.
 """
 Runs: TypeAlias = Literal["all", "trusted", "own"]
-"""The members whose jobs a peer runs: all, those that it trusts, or only the peer itself."""
+"""The setting for whose jobs a peer runs: all members', trusted members', or only its own."""
 
 
 @dataclass
@@ -108,9 +108,7 @@ class Profile:
 
 
 def read_info(info: bytes) -> dict[str, Any]:
-    """Decode another peer's `Profile.info` into a row of `grid status --json`. Raises
-    CodecError.
-    """
+    """Decode a peer's `Profile.info` into a row of `grid status --json`. Raises CodecError."""
     return row(
         *codec.decode(
             info,

@@ -82,7 +82,8 @@ class _Value(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(_Value, frozen=True):
-    """Time has passed. The caller must send a Tick at the time that the latest WakeAt effect named.
+    """Time has passed. The caller must send a Tick at the time given by the latest WakeAt effect.
+
     A Tick at any other time is harmless.
     """
 

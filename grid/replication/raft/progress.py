@@ -57,7 +57,7 @@ class Progress:
         self.offset = 0
         """The number of bytes of `snapshot` that the follower has received."""
         self.contact_s = now_s
-        """The time at which the leader sent the latest message that the follower has answered."""
+        """The send time of the latest message that this follower has answered."""
         self._inflight: deque[tuple[int, int]] = deque()
         """The last index and the size of each unanswered message, oldest first."""
         self._inflight_bytes = 0
@@ -97,7 +97,7 @@ class Progress:
         self.next = max(self.next, self.match + 1)
 
     def probe(self, next_index: int) -> None:
-        """Switch to PROBE mode after a rejection, and send from `next_index` next."""
+        """Switch to PROBE mode after a rejection, and resume sending at `next_index`."""
         self._enter(Mode.PROBE)
         self.next = max(self.match + 1, next_index)
 

@@ -56,7 +56,7 @@ class StageOpened(Event, tag=1, frozen=True):
 
 
 class SegmentsCut(Event, tag=2, frozen=True):
-    """New tasks, numbered from `first` on, were added to a stage in one or more segments.
+    """New tasks were added to a stage in one or more segments. Their numbers start at `first`.
 
     A replayed script may create different tasks than it did before. If the new segments overlap
     earlier ones, those earlier segments and their results are therefore invalidated.
@@ -120,7 +120,7 @@ class TaskFailed(Event, tag=5, frozen=True):
 class RangeCancelled(Event, tag=6, frozen=True):
     """The tasks [lo, hi) were cancelled.
 
-    If `hi` is -1, all tasks from `lo` on are cancelled, including those that are added later.
+    If `hi` is -1, task `lo` and all later tasks are cancelled, including those not yet added.
     """
 
     stage: int
@@ -196,8 +196,8 @@ class Checkpointed(Event, tag=20, frozen=True):
     a new loop.
     """
     stages: tuple[tuple[int, int], ...]
-    """The ranges of the stages that are kept. Stages that their tasks created are kept too, and all
-    other stages are dropped.
+    """The ranges of the stages that are kept. If a task of a kept stage has created further stages,
+    those are kept too. All other stages are dropped.
     """
     lengths: tuple[int, int]
     """The lengths of stdout and stderr at the checkpoint."""

@@ -21,7 +21,7 @@ class IdlePeers:
         self.parked: OrderedDict[PeerId, None] = OrderedDict()
         """The peers that wait for a poke, with the longest waiting first."""
         self._seeking: dict[PeerId, None] = {}
-        """The peers that had nothing to do when they were last heard, whether parked or not."""
+        """The peers that had nothing to do at their last contact, whether parked or not."""
 
     def add(self, peer: PeerId) -> None:
         """Park a peer that got no tasks. This may push out the peer that has waited longest."""
@@ -37,7 +37,10 @@ class IdlePeers:
         self._seeking.pop(peer, None)
 
     def mark_busy(self, peer: PeerId) -> None:
-        """Stop counting a peer that has found tasks elsewhere. It stays parked."""
+        """Stop counting a peer as looking for tasks, because it has found some elsewhere.
+
+        The peer stays parked.
+        """
         self._seeking.pop(peer, None)
 
     def competitors(self, peer: PeerId) -> int:

@@ -38,10 +38,10 @@ SETTINGS: Final = (
 DOUBTS: Final = ("", DRIFT, SETTINGS)
 """The causes of a difference that neither prove a lie nor rule one out.
 
-The empty string means that no cause was found. DRIFT and SETTINGS apply to so many tasks that they
-would excuse most lies. A peer whose result differs for one of these two causes is not quarantined
-(barred from the owner's jobs). But the job stops trusting the peer, and fails if it has already
-used unchecked results from that peer.
+The empty string means that no cause was found. DRIFT and SETTINGS apply to so many tasks that
+accepting them as excuses would let most lies pass. A peer whose result differs for one of these two
+causes is not quarantined (barred from the owner's jobs). But the job stops trusting the peer, and
+the job fails if it has already used unchecked results from that peer.
 """
 
 

@@ -115,8 +115,8 @@ class Transfer:
     async def run(self) -> None:
         """Download the whole blob into the store. Raises BlobUnavailable, StoreFull or OSError.
 
-        If the download is cancelled or runs out of holders, the chunks that have arrived stay on
-        disk for the next attempt.
+        If the download is cancelled or runs out of holders, the chunks received so far stay on disk
+        for the next attempt.
         """
         if self.size <= CHUNK_BYTES:
             await self._run_single()
@@ -293,9 +293,7 @@ class Transfer:
                 return list_source, bytes(hashes)
 
     def _reject_hash_list(self, list_source: Source, why: str) -> None:
-        """Drop a holder that sent a false list, and lift the suspensions that were based on that
-        list.
-        """
+        """Drop a holder that sent a false list, and lift the suspensions based on that list."""
         list_source.gone = why
         for holder in self._holders.values():
             holder.doubt = ""

@@ -72,7 +72,9 @@ _VARIABLES: Final = (
 )
 """The suffixes of the names of environment variables that differ between machines."""
 _NOW: Final = frozenset({"now", "utcnow", "today"})
-"""The names and strings that make pandas or numpy read the clock without any visible call."""
+"""The names and strings that make pandas or numpy read the clock without a call that the profile
+function can see.
+"""
 
 
 class Probe:

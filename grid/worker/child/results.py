@@ -41,8 +41,8 @@ FLUSH_NS: Final = 50_000_000
 """The longest time that results are collected before they are sent."""
 GIVE_BACK_NS: Final = 250_000_000
 """If a bundle has run for this long, its unstarted tasks are returned to the daemon, so that other
-workers can run them. Bundles are sized to take a fraction of this time, so its tasks must be slower
-than estimated.
+workers can run them. Bundles are sized to take a fraction of this time, so a bundle that takes this
+long has slower tasks than was estimated.
 """
 FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
@@ -99,7 +99,7 @@ class Reporter:
         self._folder = folder
         self._files: list[tuple[int, list[Change]]] = []
         self._files_taken_until = 0
-        """The index below which all tasks have ended and their files have been collected."""
+        """All tasks before this index have ended, and their files have been collected."""
 
     def begin(self, run: wire.Run) -> None:
         """Start reporting a new bundle, from its first task."""
@@ -243,7 +243,7 @@ class Reporter:
             self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
                 return
-            # We can't tell which task wrote this output, so attach it to the first one.
+            # We can't tell which task wrote this output, so attach it to the first unreported task.
             if printed and not self._prints.noted:
                 self.take_prints(self._lo)
             try:
@@ -383,9 +383,7 @@ class Reporter:
         self._session.channel.send(failed, body)
 
     def _gather(self) -> None:
-        """Pickle the results in `tiny`. Values that the main thread appends meanwhile stay
-        there.
-        """
+        """Pickle the results in `tiny`. Values that are appended meanwhile stay in the list."""
         values = self.tiny[:]
         self._writer.add_batch(values)
         del self.tiny[: len(values)]

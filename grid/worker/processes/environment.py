@@ -69,9 +69,7 @@ The rest of the line gives the reason.
 
 
 class _Lease:
-    """A shared lock on an environment's marker file, held until this object is garbage
-    collected.
-    """
+    """A shared lock on an environment's marker file, held until this object is freed."""
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
@@ -227,8 +225,8 @@ async def ensure(
         with held:
             try:
                 found.append(await _install(lock_text, python, cache_dir, key, installer))
-            # The error is passed to the caller of `ensure`, if that has not been cancelled. Raising
-            # it here would cancel all other tasks in the nursery.
+            # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
+            # Raising the error here would cancel all other tasks in the nursery.
             except Exception as error:
                 found.append(error)
             done.set()
@@ -287,9 +285,7 @@ def _open(cache_dir: Path, key: str, python: str) -> Environment | None:
 
 
 async def _locked(path: Path) -> IO[bytes]:
-    """Wait for an exclusive lock on a file, and return the open file. Closing it releases the
-    lock.
-    """
+    """Wait for an exclusive lock on a file, and return the open file. Close it to unlock."""
     file = path.open("ab")
     try:
         while True:

@@ -254,7 +254,10 @@ class ForkServer:
             pass
 
     def close(self) -> None:
-        """Start to shut down the zygote and its children. `gone` is set when done. Idempotent."""
+        """Begin to shut down the zygote and its children. `gone` is set when all have exited.
+
+        A second call is harmless.
+        """
         if not self._closed:
             self._closed = True
             if self.sandbox_spec is not None and self._process.poll() is None:
@@ -314,9 +317,9 @@ class ForkServer:
                 on_exit(report.status if -signal.NSIG < report.status <= 0xFF else None)
 
     def _forget_children(self) -> None:
-        # A zygote that exits normally kills its children first, but a killed zygote can't. Linux
-        # then kills those children but not their subprocesses, and other systems kill neither. Each
-        # child's process group is therefore killed here.
+        # A zygote that exits normally kills its children first, but a killed zygote can't. In that
+        # case Linux kills the children but not their subprocesses, and other systems kill no
+        # process at all. Each child's process group is therefore killed here.
         for group in self._groups.values() if self._process.returncode < 0 else ():
             with contextlib.suppress(OSError):
                 os.killpg(group, signal.SIGKILL)

@@ -82,8 +82,9 @@ def _handles(threads: Threads, device: int, spent_s_max: float = math.inf) -> Ha
 
 
 def ownerless_bytes() -> tuple[int, int]:
-    """Return upper bounds on the machine's shared memory and on its kernel memory. Neither belongs
-    to a single process.
+    """Return upper bounds on the machine's shared memory and on its kernel memory.
+
+    These two kinds of memory can't be attributed to a single process.
     """
     size = {
         key.decode(): int(number) << 10 for key, number in _NUMBER.findall(read("/proc/meminfo"))
@@ -172,9 +173,10 @@ def _unix_sockets(network: str) -> int:
 
 
 def _socket_bytes_max() -> int:
-    """Return the most data that one Unix socket can have sent without the receiver reading it.
+    """Return the most unread data that one Unix socket can have sent.
 
-    That is twice the socket's buffer, because an almost full buffer still accepts one more message.
+    The limit is twice the socket's buffer, because an almost full buffer still accepts one more
+    message.
     """
     with socket.socket(socket.AF_UNIX) as probe:
         return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)

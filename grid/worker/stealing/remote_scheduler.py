@@ -170,7 +170,7 @@ class RemoteScheduler:
         return Have(self.job, blobs, (), sizes, tasks)
 
     def reconnected(self) -> None:
-        """Resend everything that the leader has not acknowledged, after it has reconnected."""
+        """Resend all unacknowledged messages, because the leader's connection is restored."""
         for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
             self._post(message)
 
@@ -288,9 +288,7 @@ class RemoteScheduler:
         self._post(RelayClosed(self.job, worker.token))
 
     def give_back(self, task: Task) -> None:
-        """Abandon a task that can't continue here, by killing its worker. The leader reassigns
-        it.
-        """
+        """Kill the worker of a task that can't continue here. The leader reassigns the task."""
         for worker in self.runner.workers:
             if worker.child.running() == task:
                 worker.end("given back")
@@ -364,8 +362,9 @@ class RemoteScheduler:
         ):
             self.intake.declarations.pop(stage, None)
             self.intake.functions.pop(stage, None)
-        # Keep all blobs if a stage after the checkpoint is here. Its tasks may have stored blobs
-        # that the leader's list does not include.
+        # Keep all blobs if this peer holds a stage that was created after the checkpoint. That
+        # stage's tasks may have stored blobs that are missing from the leader's list of needed
+        # blobs.
         if all(stage < message.next_stage for stage in store.stages):
             segments = (
                 held.blob for stage in store.stages.values() for held in stage.held.values()

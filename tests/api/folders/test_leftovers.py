@@ -1,4 +1,4 @@
-"""What workers find in their sandbox's home reaches the script whole, or its loss is an error."""
+"""Files that tasks leave in a sandbox's home reach the script intact, or an error is reported."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LINE = b"x" * 5000 + b"\n"
 
 
 class Worker:
-    """Workers with the same `home` are in one sandbox."""
+    """A simulated worker. Workers with the same `home` share one sandbox."""
 
     def __init__(self, home: Path) -> None:
         home.mkdir(exist_ok=True)
@@ -30,19 +30,21 @@ class Worker:
         self.journal = private.Journal(private.Private(setup, sandbox_info), self.watch)
 
     def task(self, *names: str, data: bytes = LINE) -> list[Change]:
-        """Append to these files; return what goes with the result."""
+        """Append to these files, and return the changes that are sent with the task's result."""
         for path in map(self.home.joinpath, names):
             path.parent.mkdir(parents=True, exist_ok=True)
             with path.open("ab") as file:
                 file.write(data)
-            os.utime(path, (1, 1))  # not within the clock's present tick
+            # An old timestamp keeps the file from counting as modified in the current clock tick.
+            os.utime(path, (1, 1))
         self.watch.take()
         return self.journal.take()
 
 
 @pytest.fixture
 def workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Worker]]:
-    monkeypatch.setattr(private, "REPEATED_BYTES_MAX", 4 * len(LINE))  # for one file
+    # The limit is lowered to the size of four lines.
+    monkeypatch.setattr(private, "REPEATED_BYTES_MAX", 4 * len(LINE))
     made = [Worker(tmp_path / name) for name in ("desk", "desk", "lap")]
     yield made
     close(made)

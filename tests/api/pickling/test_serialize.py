@@ -1,4 +1,4 @@
-"""Segments, functions, exceptions."""
+"""Tests the pickling of functions, exceptions and segments (batches of arguments or results)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def joined(parts: list[Buffer]) -> bytes:
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[types.ModuleType]:
-    """A user's script as `__main__`: its classes exist in this process alone."""
+    """Install a user's script as `__main__`. Its classes exist only in this process."""
     module = types.ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", module)
     set_namespace("job")
@@ -196,9 +196,7 @@ def test_function_of_the_script_and_its_captures(script: types.ModuleType) -> No
 
 
 def test_class_of_the_script_stays_as_its_process_made_it(script: types.ModuleType) -> None:
-    """Its objects come back with the state that the class had when it was sent: that is not applied
-    to the one there is.
-    """
+    """Returned objects carry an old copy of their class, which must not overwrite the original."""
     point = script.Point
     data = joined(serialize.dump_segment([point(1)])[0])
     function = dump_function(script.make)
@@ -212,9 +210,7 @@ def test_class_of_the_script_stays_as_its_process_made_it(script: types.ModuleTy
 
 
 def test_class_state_that_was_loaded_follows_what_is_loaded(script: types.ModuleType) -> None:
-    """In a worker: each segment's tasks see the class as it was when their arguments were
-    pickled.
-    """
+    """In a worker, tasks see a class as it was when their arguments were pickled."""
     from grid.api.pickling import classes
 
     class_ = script.Point
@@ -222,7 +218,8 @@ def test_class_state_that_was_loaded_follows_what_is_loaded(script: types.Module
     one = joined(serialize.dump_segment([class_(1)])[0])
     class_.level = 2
     two = joined(serialize.dump_segment([class_(1)])[0])
-    classes._own.discard(class_)  # as in another process
+    # Pretend that another process defined the class.
+    classes._own.discard(class_)
     for data, level in ((one, 1), (one, 1), (two, 2), (one, 1)):
         serialize.load_segment(data)
         assert class_.level == level

@@ -1,5 +1,6 @@
-"""On the path of the commands under test: `grid.peer.peer` and `grid.packing.pack` are the fakes
-beside this file.
+"""Replaces `grid.peer.peer` and `grid.packing.pack` with the fakes in this folder.
+
+The tests put this folder on the import path of the commands that they run.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ FAKES = {"grid.peer.peer": "fake_peer.py", "grid.packing.pack": "fake_pack.py"}
 
 
 class Finder:
-    """Finds the fakes before the real modules."""
+    """An import hook that finds the fakes before the real modules."""
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         file = FAKES.get(name)

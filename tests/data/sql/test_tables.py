@@ -1,6 +1,4 @@
-"""Tables as people have them, results as they want them, and what is said when something is
-wrong.
-"""
+"""Tests SQL queries on common kinds of table, the formats of results, and the error messages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""A call sees things as they are when it is made, whatever was changed before and is changed
-after.
-"""
+"""A task sees the script's state as it was at the call, regardless of earlier or later changes."""
 
 from __future__ import annotations
 

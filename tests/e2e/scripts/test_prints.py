@@ -1,6 +1,4 @@
-"""What tasks print is in the script's stdout, where plain calls in their place would have put
-it.
-"""
+"""Text that tasks print appears in the script's stdout just where local calls would print it."""
 
 from __future__ import annotations
 

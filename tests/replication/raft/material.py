@@ -1,6 +1,4 @@
-"""What the consensus core's tests are made of: members, their disks, what may go wrong with
-them.
-"""
+"""Building blocks for the Raft tests: members, their disks, and the faults that can occur."""
 
 from __future__ import annotations
 
@@ -14,22 +12,24 @@ from grid.replication.raft.raft import Raft
 
 
 def node(number: int, incarnation: int = 0) -> NodeId:
-    """n1, n2, …"""
+    """Return the id of the member that is named n1, n2 and so on."""
     return NodeId(b"n%d" % number, incarnation)
 
 
 @dataclass
 class Chaos:
-    """Probabilities a step, and of a message."""
+    """The probabilities of faults and other actions, per message or per step of a simulation."""
 
     loss: float = 0.03
     duplicate: float = 0.03
-    late: float = 0.05  # a delay of up to 2 s: overtaken by hundreds
+    # A late message is delayed by up to 2 s, so hundreds of others may overtake it.
+    late: float = 0.05
     propose: float = 0.15
     crash: float = 0.008
     crash_at_point: float = 0.02
     restart: float = 0.03
-    bounce: float = 0.01  # a process that is there again at once
+    # A bounce is a crash that is followed by an immediate restart.
+    bounce: float = 0.01
     cut: float = 0.012
     heal: float = 0.02
     resign: float = 0.006
@@ -61,7 +61,7 @@ CALM = Chaos(**dict.fromkeys(("loss", "duplicate", "late", *ACTIONS), 0.0))  # t
 
 @dataclass
 class Member:
-    """One incarnation. raft is None while it is down."""
+    """One member of the group, with its disk. `raft` is None while the member is down."""
 
     id: NodeId
     disk: Durable = field(default_factory=Durable)
@@ -73,8 +73,9 @@ class Member:
 
 
 class SmallRaft(Raft):
-    """Batches of one or two, snapshots of several chunks: so that what a message holds doesn't hide
-    an order.
+    """A Raft that sends very small batches of entries, and splits snapshots into several chunks.
+
+    Large messages would deliver everything at once, and so hide bugs that depend on the order.
     """
 
     append_entries_max = 1

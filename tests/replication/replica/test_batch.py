@@ -1,4 +1,4 @@
-"""Events on their way into the log: order, batches, what a lost leadership leaves."""
+"""Tests how proposed events are ordered and batched, and their fate when a leadership ends."""
 
 from __future__ import annotations
 

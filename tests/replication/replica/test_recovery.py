@@ -1,4 +1,8 @@
-"""A majority is gone: survivors open a branch, or wait; branches and parents meet."""
+"""Tests what happens when a majority of a job's replicas is lost.
+
+The survivors either wait, or open a branch, which is a new Raft group with a copy of the log. The
+tests also cover a branch that later meets its original group.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""Ranges change hands between a leader and its helpers, with real signatures: nothing is lost,
-nothing held for ever.
+"""Tests grants, the signed transfers of tasks between a job's leader and its helper machines.
+
+No task may be lost, or be held forever. A peer that asks for tasks is called the thief, and the
+peer that it asks is the victim. The signatures in these tests are real.
 """
 
 from __future__ import annotations
@@ -89,7 +91,7 @@ def opened(give: Message) -> Grant:
 
 
 def report(helper: Helper, lo: int, hi: int, body: bytes | None = None, stage: int = 0) -> None:
-    """As if a worker had finished these."""
+    """Report the tasks [lo, hi) as if one of the helper's workers had finished them."""
     helper.runner.queue.remove(stage, lo, hi)
     helper.remote.result(stage, lo, hi, result_bytes(lo, hi) if body is None else body, 10)
 
@@ -122,9 +124,7 @@ async def test_thief_gets_about_half_from_the_tail_with_all_it_needs(make: Make)
 
 
 async def test_new_work_is_shared_evenly_among_all_who_look_for_some(make: Make) -> None:
-    """Halves would leave next to nothing to the last, who would have to look for it elsewhere at
-    once.
-    """
+    """If each thief got half of the queue, the last would get almost nothing and ask again."""
     team = make(thieves=3)
     for thief in team.thieves:
         assert isinstance(await team.steal(thief), Nothing)
@@ -379,7 +379,7 @@ async def test_thief_of_another_epoch_is_fenced(make: Make) -> None:
 
 
 async def test_thief_that_claims_to_know_everything(make: Make) -> None:
-    """The ranges are a stranger's numbers: they must cost neither time nor memory."""
+    """The thief's ranges are untrusted, so huge ones must cost neither time nor memory."""
     team = make()
     team.page(10)
     known = tuple((0, 1 << 60) for _ in range(10_000))
@@ -406,7 +406,7 @@ async def test_thief_is_robbed_in_turn(make: Make) -> None:
 
 
 async def test_ranges_that_come_back_before_the_word_that_they_had_arrived(make: Make) -> None:
-    """Their way was shorter than the word's: they are here then, whatever that says later."""
+    """Tasks return to their giver before its grant is acknowledged. The giver must keep them."""
     team = make(thieves=3)
     team.page(10, 10)
     first, second, third = team.thieves
@@ -464,7 +464,7 @@ async def test_grant_whose_arguments_were_exchanged(make: Make) -> None:
 
 
 async def test_function_that_was_exchanged(make: Make) -> None:
-    """It would run here in the job's name."""
+    """If the thief accepted a substituted function, it would run that function as the job's."""
     team = make()
     give = await given(team)
     await refuses(team, msgspec.structs.replace(give, functions=((DIGEST, b"evil"),)))
@@ -508,7 +508,7 @@ async def test_grant_that_cuts_segments_otherwise(make: Make) -> None:
 
 
 async def test_function_that_can_not_be_fetched_is_sent_again(make: Make) -> None:
-    """Else its tasks would be held here for ever, never run, always claimed."""
+    """Otherwise the thief would claim the function's tasks forever without running them."""
     team = make(function=b"x" * (limits.SEGMENT_INLINE_BYTES + 1))
     give = await given(team)
     thief = team.thieves[0]
@@ -536,7 +536,7 @@ async def test_messages_that_only_the_leader_may_send(make: Make) -> None:
 
 
 async def stolen(team: Team) -> Helper:
-    """Tasks [5, 10) are the first helper's."""
+    """Have the first helper steal the tasks [5, 10), and return that helper."""
     team.page(5, 5)
     await team.steal(team.thieves[0])
     await team.deliver()
@@ -568,7 +568,7 @@ async def test_resent_batch_is_acknowledged_and_not_counted_twice(make: Make) ->
     for peer, message in list(thief.outgoing.sent):
         assert peer == LEADER.id
         team.helpers.handle(thief.id, message)
-    team.outgoing.sent.clear()  # its acknowledgement is lost with the connection
+    team.outgoing.sent.clear()  # The acknowledgement is lost with the connection.
     thief.outgoing.sent.clear()
     thief.remote.reconnected()
     await team.deliver()
@@ -579,7 +579,7 @@ async def test_resent_batch_is_acknowledged_and_not_counted_twice(make: Make) ->
 async def test_batch_that_was_lost_is_sent_again_after_a_while(
     make: Make, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """The connection stood all the time: a full queue was dropped."""
+    """The batch is dropped from a full queue, so no reconnection triggers the resending."""
     team = make(ordered=False)
     thief = await stolen(team)
     report(thief, 5, 7)
@@ -599,7 +599,7 @@ async def test_batch_that_was_lost_is_sent_again_after_a_while(
 
 
 async def test_peer_that_was_restarted_counts_its_batches_anew(make: Make, tmp_path: Path) -> None:
-    """Its new batches are no repetitions of the old ones with the same numbers."""
+    """New batches must not be mistaken for repeats of old batches with the same numbers."""
     team = make(ordered=False)
     thief = await stolen(team)
     report(thief, 5, 6)
@@ -657,7 +657,7 @@ async def test_large_result_that_can_not_be_fetched_runs_again(make: Make) -> No
 
 
 async def test_bad_result_in_a_batch_does_not_stop_the_others(make: Make) -> None:
-    """Its batch must be acknowledged, or the peer's later ones never are."""
+    """The batch must still be acknowledged, or the peer's later batches never would be."""
     team = make(ordered=False)
     thief = await stolen(team)
     good = ResultRange(0, DIGEST, 5, 10, 5, result_bytes(5, 10), b"", 1, 1)
@@ -737,7 +737,8 @@ async def test_prints_are_limited_and_what_is_lost_is_counted(make: Make) -> Non
     budget = int(limits.PRINT_BYTES_PER_S * limits.HEARTBEAT_S)
     for _ in range(10):
         thief.remote.printed(wire.Print(0, 1, 1), b"x" * (budget // 4))
-        thief.remote._send_prints()  # as with each batch of completions
+        # A helper does this whenever it sends a batch of completions.
+        thief.remote._send_prints()
     printed = thief.outgoing.take(Printed)
     assert sum(len(line[3]) for message in printed for line in message.lines) <= budget
     assert sum(message.dropped_bytes for message in printed) == 6 * (budget // 4)
@@ -747,7 +748,7 @@ async def test_prints_are_limited_and_what_is_lost_is_counted(make: Make) -> Non
 
 
 async def test_stale_heartbeat_does_not_take_a_grant_away(make: Make) -> None:
-    """It was sent before the grant arrived, and came after it was given."""
+    """The heartbeat is sent before the grant arrives, but reaches the leader after the grant."""
     team = make()
     team.page(5, 5)
     thief = team.thieves[0]
@@ -772,7 +773,7 @@ async def test_claims_of_nonsense_change_nothing(make: Make) -> None:
 
 
 async def test_cancel_reaches_those_who_hold_the_tasks(make: Make) -> None:
-    """In answer to their next heartbeat."""
+    """A helper learns of the cancellation in the answer to its next heartbeat."""
     team = make()
     thief = await stolen(team)
     team.producer.handle(wire.Cancel(0, 6, 8), b"")
@@ -799,7 +800,7 @@ async def test_segments_given_on_are_let_go(make: Make) -> None:
 
 
 async def test_segment_under_way_to_a_thief_is_kept(make: Make) -> None:
-    """A grant takes its second half; its first half ends here meanwhile."""
+    """Half of a segment's tasks are being granted away while the giver finishes the other half."""
     team = make(thieves=2)
     team.page(10, 10)
     first, second = team.thieves

@@ -1,6 +1,8 @@
-"""A job of several threads, led by one leader after another: each replay sends the same calls in
-other company and another order, nothing that was recorded runs again, and results reach the driver
-in the order in which they first did.
+"""Tests the replay of a multithreaded job by a series of leaders.
+
+Each new leader runs the script again. The script makes the same calls, but groups and orders them
+differently. No call with a recorded result may run again, and the script must receive the results
+in their original order. A result's position in that order is called its turn.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ T = TypeVar("T")
 P = b"p" * 20
 OPTIONS = StageOptions()
 Call = tuple[str, int]
-"""Function, argument."""
+"""A function's name and its argument."""
 
 
 def segment(arguments: list[int], kind: int = CALL) -> bytes:
@@ -48,7 +50,7 @@ def segment(arguments: list[int], kind: int = CALL) -> bytes:
 
 
 class Blobs:
-    """What lies outside of the log."""
+    """A store for the data that is kept outside the job's log."""
 
     def __init__(self) -> None:
         self.data: dict[bytes, bytes] = {}
@@ -66,7 +68,7 @@ class Blobs:
 
 
 class Epoch:
-    """One leader: it replays what the record has, runs the rest, records all of it."""
+    """One leader's term. It reuses the recorded results, and runs and records the other calls."""
 
     def __init__(
         self, job_state: JobState, blobs: Blobs, run: Callable[[Call], str], dice: random.Random
@@ -144,7 +146,7 @@ class Epoch:
         self.offers.clear()
 
     def work(self, everything: bool) -> int:
-        """Run some of what is missing, in ranges. Returns how many tasks."""
+        """Run some or all of the tasks that lack a result, and return how many were run."""
         ran = 0
         for stage, tasks in shuffled(self.dice, self.todo):
             while tasks and (everything or self.dice.random() < 0.8):
@@ -170,12 +172,12 @@ class Epoch:
 
 
 def shuffled(dice: random.Random, items: Sequence[T]) -> list[T]:
-    """In another order."""
+    """Return the items in a random order."""
     return dice.sample(items, len(items))
 
 
 def chunks(dice: random.Random, items: list[T], most: int) -> list[list[T]]:
-    """Cut somewhere."""
+    """Split `items` into lists of random lengths up to `most`."""
     out: list[list[T]] = []
     while items:
         length = dice.randint(1, most)
@@ -185,8 +187,10 @@ def chunks(dice: random.Random, items: list[T], most: int) -> list[list[T]]:
 
 
 class Leaders(RuleBasedStateMachine):
-    """`history`: what the driver was given and the record has, in order: (call, value), value None
-    when no copy is left.
+    """A state machine that runs one job under successive leaders.
+
+    `history` lists the recorded results as (call, value), in the order in which the script received
+    them. The value is None if every copy of the result is lost.
     """
 
     def __init__(self) -> None:
@@ -208,7 +212,7 @@ class Leaders(RuleBasedStateMachine):
         return f"{call} run {self.runs}"
 
     def sent(self, dice: random.Random, threads: bool) -> list[tuple[str, list[list[Call]]]]:
-        """The job's calls as stages of segments."""
+        """Return the job's calls, grouped into stages and, within each stage, into segments."""
         stages = []
         calls = shuffled(dice, self.calls) if threads else self.calls
         for function in "fg":
@@ -230,12 +234,12 @@ class Leaders(RuleBasedStateMachine):
         known = Counter(call for call, value in self.history if value is not None)
         assert missing == Counter(self.calls) - known, "ran again, or was lost"
         epoch.offer_reused()
-        # else a call loses its turn, too
+        # If a result was lost, run all tasks. Otherwise the lost call would lose its turn too.
         ran = epoch.work(everything=any(value is None for _, value in self.history))
         self.check(epoch, ran)
 
     def check(self, epoch: Epoch, ran: int) -> None:
-        """What is recorded came in the recorded order, what ran for the first time behind it."""
+        """Assert that recorded results came in their recorded order, followed by new results."""
         assert epoch.replay.order.over
         assert not epoch.replay.order.held
         recorded = [value for _, value in self.history]
@@ -250,7 +254,7 @@ class Leaders(RuleBasedStateMachine):
         for call, value in self.history:
             if value is not None:
                 history.append((call, value))
-            else:  # lost: an equal call ran again in its place, if it ran
+            else:  # The result was lost. If an equal call ran again, it takes this turn.
                 again = next((one for one in fresh if one[0] == call), None)
                 if again is not None:
                     fresh.remove(again)
@@ -262,10 +266,10 @@ class Leaders(RuleBasedStateMachine):
     @precondition(lambda self: any(value for _, value in self.history))
     @rule(seed=st.integers(0, 1 << 32))
     def lose(self, seed: int) -> None:
-        """No copy of some results is left."""
+        """Simulate the loss of every copy of some results."""
         value = random.Random(seed).choice([value for _, value in self.history if value])
         gone = {value}
-        # ranges of one result go together, and so do the places where one was recorded again
+        # Values that are stored together are lost together, in every place where they are recorded.
         while True:
             before = len(gone)
             for stage, one, values in self.recorded():
@@ -300,8 +304,9 @@ TestLeaders.settings = settings(deadline=None, max_examples=400, stateful_step_c
 
 
 def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() -> None:
-    """The second of three equal calls is recorded alike, but at a place that never had a result;
-    two others' were lost.
+    """Of three equal calls, the second matches a recorded call that never had a result.
+
+    The results of the other two calls were lost.
     """
     leaders = Leaders()
     leaders.job([("f", 0), ("f", 0), ("g", 1), ("g", 1), ("g", 1)])
@@ -316,7 +321,7 @@ def test_call_without_a_result_takes_the_turn_of_an_equal_one_that_was_lost() ->
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(60))
 def test_many_leaders_in_a_row(seed: int) -> None:
-    """Longer jobs than Hypothesis comes to."""
+    """These jobs are longer than those that Hypothesis generates."""
     dice = random.Random(seed)
     leaders = Leaders()
     leaders.job(
@@ -336,8 +341,9 @@ def test_many_leaders_in_a_row(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_leaders_die_while_they_replay(seed: int) -> None:
-    """One thread sends its calls in bursts that are cut elsewhere each time; its leader dies
-    between two of them.
+    """One thread sends its calls in batches, which are split differently in each replay.
+
+    The leader dies between two batches.
     """
     dice = random.Random(seed)
     leaders = Leaders()
@@ -366,7 +372,7 @@ def test_leaders_die_while_they_replay(seed: int) -> None:
 
 
 def test_nested_calls_and_maps_of_a_task_that_runs_again() -> None:
-    """They have no turns; each parent has its own."""
+    """Calls made by a task have no turns, and each parent task has its own recorded calls."""
     blobs, job_state = Blobs(), JobState()
     runs: list[Call] = []
 

@@ -34,7 +34,8 @@ LISTS = {DATA: hashes_of(DATA), OTHER: hashes_of(OTHER)}
 
 def answer(data: bytes, name: bytes, offset: int, length: int) -> bytes:
     if data is OTHER and len(name) == BLOB_ID_BYTES:
-        return bytes(length)  # also where the blob is longer than OTHER
+        # Zeros give a false answer of the full length, even if the blob is longer than OTHER.
+        return bytes(length)
     source = data if len(name) == BLOB_ID_BYTES else LISTS.get(data) or hashes_of(data)
     return source[offset : offset + length]
 
@@ -81,13 +82,14 @@ async def stalled_after_list(world: World, name: bytes, offset: int, length: int
 
 
 class World:
-    """Peers by behaviour, and what they were asked for."""
+    """A set of fake peers, each with its own behaviour, and a record of the requests to them."""
 
     def __init__(self, data: bytes = DATA, **peers: Behaviour) -> None:
         self.data = data
         self.latency_s = 0.01
         self.peers = dict(zip((A, B, C, D), peers.values(), strict=False))
-        self.asked: list[tuple[PeerId, int]] = []  # chunks only: peer, offset
+        # The peer and offset of each request for a chunk. Requests for hash lists are left out.
+        self.asked: list[tuple[PeerId, int]] = []
         self.in_flight: Counter[PeerId] = Counter()
         self.peak = 0
 

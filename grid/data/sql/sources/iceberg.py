@@ -109,7 +109,8 @@ def _current(files: Files) -> str:
     }
     last = max(numbers.values(), default=0)
     latest = [path for path, number in numbers.items() if number == last]
-    # Numbers repeat if a commit lost a race with another, or if the table was created again.
+    # Two metadata files can have the same number if two commits raced, or if the table was created
+    # again.
     if len(latest) != 1 or list(numbers.values()).count(0) > 1:
         raise ValueError(
             "only its catalog knows which metadata file is current. Name that file: "
@@ -132,7 +133,7 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
         ][-1]
     if wanted is not None and metadata.snapshot_by_id(wanted) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
-        raise ValueError(f"it has no such snapshot; the latest are {latest or 'none'}")
+        raise ValueError(f"the table has no such snapshot (latest snapshots: {latest or 'none'})")
     return wanted
 
 

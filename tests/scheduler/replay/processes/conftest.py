@@ -1,4 +1,4 @@
-"""Fixtures: a script played on one machine, then again on another one."""
+"""Fixtures that run a script on one simulated machine, and then again on another."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ Play = Callable[..., Awaitable[Run]]
 
 @pytest.fixture
 async def play(nursery: trio.Nursery, tmp_path: Path) -> Play:
-    """Play a script in a home of its own; `earlier`: as a new leader would, with the record of that
-    run.
+    """Provide a function that runs a script in a home folder of its own.
+
+    If `earlier` is given, the script is replayed from that run's record, as by a new leader.
     """
     pool = WorkerPool(keeps_spares=False)
     await nursery.start(pool.run)
