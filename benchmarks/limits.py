@@ -1,11 +1,11 @@
-"""What bounds any engine on this machine: wake-ups, copies, sockets, signatures, encryption,
-hashing, pickling.
+"""Measures the basic costs that limit any engine on this machine.
 
     python -m benchmarks limits [--only WORD…] [--seconds S] [--json FILE]
 
-Each line is the median of several repeats, with the least and the largest. Rates are of one thread
-of Python calling the libraries that the grid uses, unless it says otherwise. Linux; nothing leaves
-the machine.
+The costs are those of wake-ups, copies, sockets, signatures, encryption, hashing and pickling. Each
+line gives the median of several repeats, with the minimum and maximum. Unless the line says
+otherwise, a rate is that of one Python thread calling the libraries that the grid uses. The
+benchmark needs Linux, and sends no traffic to other machines.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ Samples = list[float]
 
 @dataclass
 class Limit:
-    """One line."""
+    """One measured quantity, which is printed as one line."""
 
     name: str
     unit: str
@@ -50,14 +50,15 @@ class Limit:
 
     @property
     def shown(self) -> str:
-        """For people."""
+        """The measurement, formatted for people to read."""
         return spread(self.samples, self.digits)
 
 
 def calls_s(function: Callable[[], object], seconds: float) -> Samples:
-    """Seconds a call, in each of the repeats."""
+    """Return the seconds per call of `function`, for each repeat."""
     count, elapsed_s = 1, 0.0
-    while elapsed_s < seconds / 20 and count < 1 << 24:  # find out how many fit
+    # Find out how many calls fit into the time of one repeat.
+    while elapsed_s < seconds / 20 and count < 1 << 24:
         began = time.perf_counter()
         for _ in range(count):
             function()
@@ -81,13 +82,13 @@ def rate(
     seconds: float,
     digits: int = 0,
 ) -> Limit:
-    """`each` units a call."""
+    """Measure a rate in units per second, given that one call processes `each` units."""
     return Limit(name, unit, [each / s for s in calls_s(function, seconds)], digits)
 
 
 @contextlib.contextmanager
 def other_process(serve: Callable[[], None]) -> Iterator[None]:
-    """Fork one that serves until we end it."""
+    """Fork a process that runs `serve` until the block ends."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -102,7 +103,7 @@ def other_process(serve: Callable[[], None]) -> Iterator[None]:
 
 
 def tcp_pair() -> tuple[socket.socket, socket.socket]:
-    """Two ends on loopback, without delay."""
+    """Return both ends of a loopback TCP connection, with Nagle's algorithm turned off."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         one = socket.create_connection(listener.getsockname())
         two, _ = listener.accept()
@@ -112,7 +113,7 @@ def tcp_pair() -> tuple[socket.socket, socket.socket]:
 
 
 def sockets(seconds: float) -> Iterator[Limit]:
-    """Between two processes: wake-ups and bytes."""
+    """Measure the round-trip time and the throughput between two processes."""
     for name, pair in (("Unix socket", socket.socketpair), ("loopback TCP", tcp_pair)):
         ours, theirs = pair()
 
@@ -149,7 +150,7 @@ def sockets(seconds: float) -> Iterator[Limit]:
 
 
 def memory(seconds: float) -> Iterator[Limit]:
-    """Copies."""
+    """Measure the speed of copying memory."""
     source, target = bytearray(b"x") * COPY_BYTES, bytearray(COPY_BYTES)
     warm = memoryview(target)
 
@@ -164,7 +165,7 @@ def memory(seconds: float) -> Iterator[Limit]:
 
 
 def hashing(seconds: float) -> Iterator[Limit]:
-    """Of 1 MiB."""
+    """Measure the speed of several hash functions."""
     from blake3 import blake3
 
     data = os.urandom(16 * MIB)
@@ -186,7 +187,7 @@ def hashing(seconds: float) -> Iterator[Limit]:
 
 
 def signatures(seconds: float) -> Iterator[Limit]:
-    """Ed25519, by both libraries."""
+    """Measure Ed25519 signing and verification, with PyNaCl and with cryptography."""
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
     from nacl.signing import SigningKey
 
@@ -209,7 +210,7 @@ def signatures(seconds: float) -> Iterator[Limit]:
 
 
 def encryption(seconds: float) -> Iterator[Limit]:
-    """Seals of small and large frames."""
+    """Measure the authenticated encryption of small and large frames."""
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
     ciphers: dict[str, Any] = {
@@ -233,12 +234,12 @@ def encryption(seconds: float) -> Iterator[Limit]:
 
 
 def increment(x: int) -> int:
-    """Something to pickle."""
+    """Serve as a function to pickle."""
     return x + 1
 
 
 def pickling(seconds: float) -> Iterator[Limit]:
-    """What carries arguments and results."""
+    """Measure the encodings that carry arguments and results."""
     import cloudpickle
     import msgspec
 
@@ -265,7 +266,7 @@ def pickling(seconds: float) -> Iterator[Limit]:
 
 
 def processes(seconds: float) -> Iterator[Limit]:
-    """Starting them, waking them, keeping two busy."""
+    """Measure the costs of starting processes, waking threads and keeping two processes busy."""
 
     def fork() -> None:
         pid = os.fork()
@@ -326,7 +327,7 @@ def processes(seconds: float) -> Iterator[Limit]:
 
 
 def disk(seconds: float) -> Iterator[Limit]:
-    """Where the journal would be written (the usual temporary place)."""
+    """Measure a synced append, as in a job's journal, in the default temporary folder."""
     with tempfile.TemporaryDirectory() as folder:
         fd = os.open(Path(folder) / "file", os.O_RDWR | os.O_CREAT, 0o600)
 

@@ -1,4 +1,4 @@
-"""What the sandbox costs: the same jobs on a peer with it and on one without, in turns."""
+"""Measures the sandbox's cost, by running the same jobs alternately with and without it."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ list(grid.map(timed, [0.01] * int(sys.argv[1])))
 print(time.perf_counter() - began)
 """
 REST_S = 0.7
-"""Between two jobs, for the peer to clean up and start its spare fork server."""
+"""The pause between two jobs, in which the peer cleans up and prepares for the next job."""
 
 
 def submit(peer: Peer, *words: str) -> tuple[float, str]:
-    """Return the seconds until a job's first line, and that line."""
+    """Submit a job, and return the seconds until its first line of output, and that line."""
     time.sleep(REST_S)
     began_s = time.perf_counter()
     with subprocess.Popen(
@@ -52,7 +52,7 @@ def submit(peer: Peer, *words: str) -> tuple[float, str]:
 
 
 def measure(peer: Peer, tasks: int) -> dict[str, float]:
-    """Return the seconds of each row."""
+    """Return the measured seconds for each row of the table."""
     return {
         f"{tasks} tasks of 10 ms": float(submit(peer, peer.script(TASKS), str(tasks))[1]),
         "first result": submit(peer, peer.script(FIRST))[0],

@@ -26,8 +26,8 @@ from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
-"""The size of the largest pack (a bundle of small files) that is kept in memory. A peer that works
-correctly makes packs of at most half this size.
+"""The size of the largest pack (a bundle of small files) that is kept in memory. A correct peer
+makes packs of at most half this size.
 """
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""

@@ -1,8 +1,9 @@
 # /// script
 # dependencies = ["scikit-learn"]
 # ///
-"""Find the best parameters of a classifier for handwritten digits, each combination cross-validated
-in a task of its own.
+"""Find the best parameters of a classifier for handwritten digits.
+
+Each combination of parameters is cross-validated in a separate task.
 
     grid submit gridsearch.py
 """

@@ -2,16 +2,20 @@
 # requires-python = ">=3.11"
 # dependencies = ["numpy>=2"]
 # ///
-"""TeraSort: sort more records than fit into memory. Each is a line of 100 bytes; the first 10 are
-its key.
+"""TeraSort: sort more records than fit into memory.
+
+Each record is a line of 100 bytes, whose first 10 bytes are its key.
 
     # Make 5 GB, sort them, check the result:
     grid submit examples/terasort.py --gb 5
     # Sort a folder's files into output/:
     grid submit --file records examples/terasort.py --input records
 
-A shuffle in three steps: sample the keys; have each mapper store one file, ordered by reducer; give
-each reducer its part of every such file. Only those parts travel, from peer to peer.
+The sort is a shuffle in three steps:
+
+1. Sample the keys, to choose the range of keys for each reducer.
+2. Each mapper stores one file, in which the records are grouped by reducer.
+3. Each reducer reads its part of every such file, directly from the peer that has it, and sorts.
 """
 
 import argparse
@@ -22,7 +26,8 @@ import numpy as np
 import grid
 
 RECORD_BYTES = 100
-SAMPLES, SAMPLE_RECORDS = 10, 100  # of each mapper's input
+# Each mapper's input is sampled in SAMPLES places, with SAMPLE_RECORDS records from each.
+SAMPLES, SAMPLE_RECORDS = 10, 100
 
 
 def generate(seed, count):
@@ -47,7 +52,7 @@ def store(records):
 
 
 def prefixes(records):
-    """The first 8 bytes of each key, as numbers that order alike."""
+    """Return the first 8 bytes of each key, as numbers that sort in the same order as the bytes."""
     return records[:, :8].view(">u8").ravel().astype(np.uint64)
 
 
@@ -59,7 +64,7 @@ def sample(file):
 
 
 def split(file, bounds):
-    """The mapper: returns a part for each reducer."""
+    """Act as a mapper: group a file's records by reducer, and return each reducer's part."""
     records = read([file])
     reducers = np.searchsorted(bounds, prefixes(records)).astype(np.min_scalar_type(len(bounds)))
     stored = store(records.take(np.argsort(reducers, kind="stable"), axis=0))
@@ -68,12 +73,13 @@ def split(file, bounds):
 
 
 def merge(parts, name):
-    """The reducer: writes the output file of this name, or returns a stored one."""
+    """Act as a reducer: sort the parts into the output file `name`, or else into a stored file."""
     records = read(parts)
     keys = prefixes(records)
     order = np.argsort(keys)
     same = np.flatnonzero(np.diff(keys[order]) == 0)
-    tied = np.union1d(same, same + 1)  # few: the last two bytes of their keys decide
+    # A few records have equal prefixes. Order those by the last two bytes of their keys.
+    tied = np.union1d(same, same + 1)
     rows = order[tied]
     order[tied] = rows[np.lexsort((records[rows, 9], records[rows, 8], keys[rows]))]
     records = records.take(order, axis=0)
@@ -91,8 +97,10 @@ def sort(files, to_output=False):
 
 
 def summary(file):
-    """Records, a checksum that ignores their order, whether they are sorted, the first and last
-    key.
+    """Summarise a file for `validate`.
+
+    Return the number of records, a checksum that ignores their order, whether they are sorted, and
+    the first and last key.
     """
     records = read([file])
     hashes = records.view(np.uint32) @ np.arange(1, 50, 2, dtype=np.uint32) ** 7
@@ -106,7 +114,10 @@ def summary(file):
 
 
 def validate(before, after):
-    """Return the number of records if these summaries are of the same ones, the second sorted."""
+    """Check that the summaries `after` describe the same records as `before`, in sorted order.
+
+    Return the number of records.
+    """
     counts, checksums, ordered, ends = zip(*after, strict=True)
     ends = list(itertools.chain(*ends))
     if (sum(counts), sum(checksums)) != (

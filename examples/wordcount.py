@@ -16,7 +16,7 @@
     python examples/wordcount.py --serial
 
 A word is a run of letters, digits and underscores, in lower case. Every file ending in .py or .txt
-counts; with --all every file.
+is read. With --all, every file is read.
 """
 
 import argparse
@@ -27,12 +27,13 @@ from collections import Counter
 import grid
 
 WORD = re.compile(rb"[A-Za-z0-9_]+")
-# files of a task together: long enough to be worth its messages, short enough to share out well
+# The total size of the files for one task. It is large enough to make the cost of sending a task
+# negligible, and small enough to spread the work evenly.
 BATCH_BYTES = 2 << 20
 
 
 def count(files):
-    """The words of some files."""
+    """Count the words in these files."""
     words = Counter()
     for file in files:
         words.update(WORD.findall(file.read_bytes().lower()))
@@ -40,7 +41,7 @@ def count(files):
 
 
 def batches(files):
-    """Neighbouring files, BATCH_BYTES together."""
+    """Group consecutive files into batches of about BATCH_BYTES."""
     batch, size = [], 0
     for file in files:
         batch.append(file)

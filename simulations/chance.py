@@ -1,7 +1,8 @@
-"""Distributions of faults as scenarios name them, and fits of published churn.
+"""The probability distributions with which scenarios time their faults.
 
-A distribution is a number of seconds (always that), or a list: its name and its parameters, such as
-`["exp", 8]` (mean), `["uniform", 1, 5]`, `["weibull", shape, scale]`, `["lognormal", mu, sigma]`.
+A distribution is either a constant number of seconds, or a list of a name and parameters. The lists
+are `["exp", mean]`, `["uniform", low, high]`, `["weibull", shape, scale]` and `["lognormal", mu,
+sigma]`.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ MODELS: dict[str, tuple[list[Any], list[Any]]] = {
     "overnet": (["weibull", 0.85, 2.04], ["lognormal", 0.08, 1.80]),
     "planetlab": (["weibull", 0.33, 19.35], ["lognormal", 0.40, 2.45]),
 }
-"""Hours up and down: fits of the Failure Trace Archive."""
+"""The distributions of the hours for which a machine stays up, and then down, in several kinds of
+network. They are fits to the data of the Failure Trace Archive.
+"""
 
 
 def draw(rng: random.Random, distribution: Any) -> float:
-    """A number from it, in its own unit."""
+    """Return a random sample of `distribution`, in the unit of its parameters."""
     match distribution:
         case int() | float():
             return float(distribution)
@@ -31,10 +34,13 @@ def draw(rng: random.Random, distribution: Any) -> float:
             return rng.weibullvariate(scale, shape)
         case ["lognormal", mu, sigma]:
             return rng.lognormvariate(mu, sigma)
-    raise ValueError(f"{distribution!r} is no distribution")
+    raise ValueError(f"{distribution!r} is not a valid distribution")
 
 
 def residual(rng: random.Random, distribution: Any) -> float:
-    """Return what is left of a stay that is under way: such stays are longer than average."""
+    """Return the remaining length of an up or down period that is already in progress.
+
+    A random moment is more likely to fall into a long period, so periods are weighted by length.
+    """
     stays = [draw(rng, distribution) for _ in range(32)]
     return rng.choices(stays, stays)[0] * rng.random()

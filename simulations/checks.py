@@ -1,12 +1,15 @@
-"""What must hold in every world. A checker never repairs and never guesses: it compares what
-different observers saw.
+"""Checks the invariants that must hold in every simulation.
 
-- Shown: every byte of output that any member released or any follower was shown stays what it was,
-  and is what a serial run prints.
-- Final: one outcome a job (a branch), the same wherever one asks; results, files and exit status
-  are a serial run's.
-- Work: what a live peer claims is not given to others by the leader's sweep.
-- Left: nothing of a peer that ended: no process, no socket, no pin of an ended job's blobs.
+The checks only compare what different observers saw, and never repair anything. A follower is a
+simulated command that watches a job. A serial run is a run of the same script without a grid.
+
+- Output: a byte of output never changes once a peer has made it readable or a follower has seen it.
+  The output equals that of a serial run.
+- Outcomes: a job has one outcome, whichever peer is asked. If a network split has divided the job
+  into branches, each branch has one. Results, files and exit status equal those of a serial run.
+- Work: the leader never requeues tasks that a live peer claims to hold.
+- Leftovers: a stopped peer leaves no process or socket behind. An ended job leaves no pin, which is
+  a mark that protects a blob (a stored file) from deletion.
 """
 
 from __future__ import annotations
@@ -27,20 +30,26 @@ if TYPE_CHECKING:
 
 
 DISSOLVED_S = 80.0
-"""For the last replica to go after its job's end; one that was away waits a minute."""
+"""The time allowed for deleting all replicas of a job's log after the job has ended. A replica that
+was unreachable waits for a minute first.
+"""
 KEPT_OWNERS = ("outcome:", "restart")
-"""Pins that stay: files of outcomes, and what was found at a start, for some minutes."""
+"""The prefixes of the owners whose pins may remain. Jobs' output files stay pinned, and blobs that
+a peer finds when it restarts stay pinned for some minutes.
+"""
 
 
 class Shown:
-    """Bytes of one stream that somebody saw; perhaps with gaps, after a snapshot."""
+    """The bytes of one output stream that have been observed. A snapshot can leave gaps in them."""
 
     def __init__(self) -> None:
         self._data = bytearray()
         self._known = bytearray()
 
     def add(self, at: int, data: bytes) -> bytes | None:
-        """Bytes from `at` on. Returns what was shown there before if that was something else."""
+        """Record `data` at offset `at`. If it contradicts earlier bytes, return those bytes
+        instead.
+        """
         end = at + len(data)
         if end > len(self._data):
             self._data += bytes(end - len(self._data))
@@ -54,12 +63,12 @@ class Shown:
         return None
 
     def whole(self) -> bytes | None:
-        """All of it, None while there are gaps."""
+        """Return all bytes of the stream, or None if there are gaps."""
         return bytes(self._data) if all(self._known) else None
 
 
 class Checks:
-    """All checkers of one world."""
+    """All checks of one simulation."""
 
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
@@ -68,7 +77,7 @@ class Checks:
         self._early: dict[str, list[tuple[str, int, int, bytes]]] = {}
 
     def accepted(self, job: SimJob) -> None:
-        """A job has its id."""
+        """Register a job that has received its id, and check any output that arrived earlier."""
         if job.id:
             self._jobs[job.id] = job
             for entry in self._early.pop(job.id, ()):
@@ -77,7 +86,7 @@ class Checks:
     # ---- output ----
 
     def released(self, job: str, host: str, fd: int, at: int, data: bytes) -> None:
-        """A member made output bytes readable."""
+        """Check output that a peer has made readable."""
         known, end = self._jobs.get(job), at + len(data)
         if not self._scene.groups.is_final(bytes.fromhex(job), fd, end):
             name = f"job {known.number}" if known is not None else "a new job"
@@ -90,7 +99,7 @@ class Checks:
             self._compare(known, host, fd, at, data)
 
     def shown(self, job: SimJob, host: str, fd: int, at: int, data: bytes) -> None:
-        """A follower got output bytes."""
+        """Check output that a follower has received."""
         self._compare(job, f"a follower on {host}", fd, at, data)
 
     def _compare(self, job: SimJob, who: str, fd: int, at: int, data: bytes) -> None:
@@ -113,7 +122,7 @@ class Checks:
     # ---- outcomes ----
 
     def final(self, job: SimJob, host: Host, outcome: dict[str, Any]) -> None:
-        """A follower heard the end."""
+        """Check the outcome that a follower has received."""
         scene = self._scene
         if not job.outcomes:
             job.final_s = trio.current_time()
@@ -129,16 +138,18 @@ class Checks:
         if job.spec.strict and branches > 1:
             scene.violation(f"job {job.number} is strict and has {branches} branches")
         for first in job.outcomes.values():
-            # each branch may have its own
+            # Each branch of the job may have its own outcome.
             other_branch = branches > 1 and first["recovered"] != outcome["recovered"]
             if first != outcome and not other_branch:
                 scene.violation(
-                    f"job {job.number} has another outcome on {host.name}: {outcome}, before: {first}"
+                    f"job {job.number} has a different outcome on {host.name}: {outcome}, before: {first}"
                 )
                 break
 
     async def agreement(self, within_s: float) -> None:
-        """All is over: every member must come to say the same, and give the same results."""
+        """Check at the end that all followers learn each job's outcome, and that results are
+        right.
+        """
         scene = self._scene
         for job in scene.jobs:
             if not job.id:
@@ -170,7 +181,7 @@ class Checks:
             ]
         except ControlError as error:
             scene.violation(
-                f"the result of job {job.number} is not to be had on {host.name}: {error}"
+                f"the result of job {job.number} can't be fetched on {host.name}: {error}"
             )
             return
         if not job.expected.printed(bytes(text)):
@@ -192,7 +203,7 @@ class Checks:
         return bytes(content)
 
     def explain(self, job: SimJob) -> None:
-        """For people: where a job that does not end stands."""
+        """Add the state of an unfinished job to the last violation, to help with debugging."""
         for host in self._scene.hosts:
             lead = (
                 host.peer.jobs.led.get(bytes.fromhex(job.id))  # type: ignore[call-overload]
@@ -205,7 +216,7 @@ class Checks:
     # ---- work ----
 
     def requeued(self, scheduler: Scheduler, works: list[TaskRange], now_s: float) -> None:
-        """A leader runs these ranges again: no live peer may claim to hold them."""
+        """Check that no live peer claims the ranges of tasks that a leader is requeuing."""
         claims = scheduler.claims
         for work in works:
             for peer in claims.peers():
@@ -219,7 +230,9 @@ class Checks:
     # ---- what is left ----
 
     async def pins(self) -> None:
-        """Once all is over, only blobs of outcomes are kept, and no replica of a log is left."""
+        """Check at the end that only permitted pins remain, and that no replica of a log is
+        left.
+        """
         scene = self._scene
 
         def held() -> list[str]:
@@ -239,7 +252,7 @@ class Checks:
             scene.violation(f"still there {DISSOLVED_S:g} s after all jobs were final: {held()}")
 
     def leaks(self) -> None:
-        """Nothing of the peers is left."""
+        """Check that the peers have left no processes or connections behind."""
         for host in self._scene.hosts:
             if host.children:
                 self._scene.violation(

@@ -1,6 +1,4 @@
-"""For all tests: how many processes run them, and what of the caller's shell must not touch
-them.
-"""
+"""Configures all tests: sets the number of test processes, and undoes harmful shell settings."""
 
 from __future__ import annotations
 
@@ -18,27 +16,27 @@ import pytest
 # tests of Ctrl-C would hang.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Some images forbid Python to keep what it compiled. Tests start hundreds of processes, and each
-# would compile us anew.
+# Some container images turn off Python's bytecode cache. The tests start hundreds of processes, and
+# each would then have to compile this project again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# How long an example takes says how busy the machine is.
+# An example's duration depends on the machine's load, so Hypothesis must not enforce a deadline.
 hypothesis.settings.register_profile("grid", deadline=None)
 hypothesis.settings.load_profile("grid")
 
 
 @pytest.fixture(scope="session", autouse=True)
 def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Jobs run in the sandbox, and see the tests' folders: gates and notes lie there."""
+    """Share the tests' temporary folders with sandboxed jobs, which signal to tests through
+    files.
+    """
     os.environ["GRID_SHARE"] = f"{tmp_path_factory.getbasetemp()}:rw"
 
 
 @pytest.fixture(autouse=True)
 def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
-    """In virtual time a test's name seeds the order in which trio runs tasks, so a failure can be
-    replayed.
-    """
+    """In virtual time, seed trio's task order with the test's name, so that failures reproduce."""
     if "autojump_clock" in request.fixturenames:
         patch = request.getfixturevalue("monkeypatch")
         patch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
@@ -46,18 +44,20 @@ def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """For the whole suite half as many processes again as there are cores: a third of the time,
-    tests wait.
+    """Return the number of test processes.
 
-    One for chosen files or tests: it starts at once, and a debugger works.
+    Tests spend a third of their time waiting, so the whole suite gets 1.5 processes per core.
+    Selected files or tests run in the main process, which starts at once and allows a debugger.
     """
     whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS
     return (os.cpu_count() or 2) * 3 // 2 if whole else 0
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """See that time is virtual where fixtures need it: pytest-trio looks for a clock in a test's
-    own arguments only.
+    """Reject a test that gets the virtual clock only through another fixture.
+
+    pytest-trio looks for a clock only in the test's own arguments, so such a test would use real
+    time.
     """
     for item in items:
         own = (
@@ -68,16 +68,18 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Hypothesis's state machines are long: each takes seconds, and what it checks has tests by
-    example, too.
+    """Mark Hypothesis's state machines as long tests.
+
+    Each takes seconds, and ordinary tests cover the same behaviour with examples.
     """
     if item.name == "runTest":
         item.add_marker(pytest.mark.long)
 
 
 def pytest_collection_finish() -> None:
-    """What is there for all tests is no garbage. Tests that collect often took three times as long
-    looking through it.
+    """Hide the objects that exist before the first test from the garbage collector.
+
+    Scanning them would triple the duration of tests that collect garbage often.
     """
     gc.collect()
     gc.freeze()

@@ -1,12 +1,13 @@
-"""The program `grid` in processes that start at once: forks of one that has imported it.
+"""Starts `grid` commands quickly, by forking a template process that has already imported the code.
 
-To import itself takes a command 0.3 s of a core and a peer 0.6 s, and the tests start more than a
-thousand of them. A fork is a process like any other: its own session, environment, folder and end.
-Where it can't stand for a start from nothing (other words before the command, another environment
-than that of the first), the command is started from nothing.
+Imports cost a command 0.3 s of processor time and a peer 0.6 s, and the tests start more than a
+thousand such processes. Each fork gets its own session, environment, working folder and exit
+status. If a fork can't imitate a fresh start, it executes the command normally instead. That
+happens if the command doesn't start with `PROGRAM`, or if its environment differs from the
+template's.
 
-Rules: the process that forks has one thread; what a command writes goes to files, so nobody waits
-for a reader.
+The template has only one thread, so forking is safe. A command's output goes to files, so the
+command never blocks on a full pipe.
 """
 
 from __future__ import annotations
@@ -41,19 +42,17 @@ ROOT = Path(__file__).resolve().parents[1]
 DROPPED_PREFIXES = ("GRID_", "PYTEST_", "PYTHON", "NO_COLOR", "FORCE_COLOR", "COV_")
 """Variables of the tests' own environment that a user's shell would not have."""
 OWN = dict.fromkeys(("GRID_HOME", "GRID_SHARE", "GRID_SANDBOX", "TERM", "TMPDIR"), "")
-"""Variables that a fork may have otherwise than the process it comes from: they are read when they
-are needed.
+"""The variables in which a fork may differ from the template. They are read on use, not on
+import.
 """
 REQUEST_BYTES_MAX = 1 << 17
-"""Words and environment of a command; half of what a socket takes at once."""
+"""The size limit for a command's arguments and environment, which is half a socket's buffer."""
 POLL_S = 0.02
 NUMBER = struct.Struct("i")
 
 
 def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S) -> T:
-    """Return the first true value of `look`, asked again and again. Fails in the end, saying what
-    never came.
-    """
+    """Call `look` until it returns a true value, and return that value. Fail after `within_s`."""
     deadline = time.monotonic() + within_s
     while True:
         found = look()
@@ -64,7 +63,7 @@ def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S)
 
 
 class Program:
-    """One command line, under way or ended."""
+    """A command that is running or has ended."""
 
     def __init__(
         self,
@@ -74,7 +73,7 @@ class Program:
         stdin: str = "",
         log: Path | None = None,
     ) -> None:
-        """Start it; its stderr is added to `log` if there is one."""
+        """Start the command. If `log` is given, the command's stderr is appended to that file."""
         self.command = command
         self.returncode: int | None = None
         self._files = {name: anonymous_file(name) for name in ("stdin", "stdout", "stderr")}
@@ -94,15 +93,14 @@ class Program:
         self.pid = self._number()
 
     def _number(self) -> int:
-        """What is told of the process: its id, then its exit status."""
+        """Read the next number that is reported for the process: first its id, then its status."""
         number: int = NUMBER.unpack(os.read(self._told, NUMBER.size))[0]
         return number
 
     def wait(self, timeout_s: float | None = None) -> int:
-        """Its exit status, minus the signal's number if one ended it.
+        """Return the exit status, which is the negated signal number if a signal ended the process.
 
-        Raises:
-            subprocess.TimeoutExpired: it goes on.
+        Raises subprocess.TimeoutExpired if the process is still running after `timeout_s`.
         """
         if self.returncode is None:
             if not select.select([self._told], [], [], timeout_s)[0]:
@@ -112,14 +110,14 @@ class Program:
         return self.returncode
 
     def poll(self) -> int | None:
-        """Its exit status; None while it goes on."""
+        """Return the exit status, or None if the process is still running."""
         try:
             return self.wait(0)
         except subprocess.TimeoutExpired:
             return None
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send it a signal, unless it is known to have ended."""
+        """Send the process a signal, unless it is known to have ended."""
         if self.poll() is None:
             os.kill(self.pid, number)
 
@@ -132,8 +130,8 @@ class Program:
         self.send_signal(signal.SIGTERM)
 
     def read(self, stream: str, line: bool = False) -> str:
-        """What it has written to "stdout" or "stderr" and was not read yet; with `line`, a whole
-        line of it or nothing.
+        """Return the unread text of "stdout" or "stderr". With `line`, return one whole line or
+        "".
         """
         file, at = self._files[stream], self._read[stream]
         data = os.pread(file, os.fstat(file).st_size - at, at)
@@ -143,12 +141,11 @@ class Program:
         return data.decode(errors="surrogateescape")
 
     def lines_until(self, stream: str, wanted: str) -> str:
-        """Read lines of "stdout" or "stderr" up to the first with `wanted` in it; returns that
-        one.
-        """
+        """Read lines of "stdout" or "stderr" until one contains `wanted`, and return that line."""
 
         def look() -> str:
-            ended = self.poll() is not None  # asked first: all that it wrote can be read then
+            # Check this before reading, so that an ended process's output is read completely.
+            ended = self.poll() is not None
             while line := self.read(stream, line=True):
                 if wanted in line:
                     return line
@@ -158,17 +155,16 @@ class Program:
         return until(look, f"{wanted!r} in {stream}").rstrip("\n")
 
     def close(self) -> None:
-        """Forget what it wrote."""
+        """Close the files that hold the command's input and output."""
         while self._files:
             os.close(self._files.popitem()[1])
 
 
 @functools.cache
 def _template(path: str) -> socket.socket:
-    """Where to ask for a command: the process that forks, started at first need, ended when this
-    one ends.
+    """Return a socket to the template process for the PYTHONPATH `path`.
 
-    There is one for each `PYTHONPATH`, which says what is imported.
+    The template starts on first use, and ends when the test process exits.
     """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
@@ -193,8 +189,8 @@ def _template(path: str) -> socket.socket:
 
 
 def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
-    """What a user's shell exports, of what this process has: nothing that only concerns the tests.
-    And this PYTHONPATH.
+    """Return this process's environment without the tests' own variables, with PYTHONPATH
+    `path`.
     """
     kept = {
         name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)
@@ -207,7 +203,7 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
 
 
 def serve(descriptor: int) -> None:
-    """Run a command a request, each in a process of its own, until nobody can ask any more."""
+    """Fork a process for each requested command, until the test process closes the socket."""
     for module in [
         *(command.module for command in COMMANDS.values()),
         "grid.packing.pack",

@@ -1,8 +1,8 @@
-"""TeraSort beside Spark, Dask and GNU sort: files of 100-byte lines in, sorted files out,
-validated.
+"""Compares the grid with Spark, Dask and GNU sort on TeraSort, which sorts files of 100-byte lines.
 
-Each gets the same cores and 1 GB a core, and is timed as a command, from its start to its end. The
-grid runs examples/terasort.py, whose tasks sort with numpy; the others use their own general sorts.
+Each engine gets the same cores and 1 GB of memory per core. It is timed as a whole command, from
+start to exit, and its output is validated. The grid runs examples/terasort.py, whose tasks sort
+with numpy. The other engines use their own general-purpose sorts.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "terasort.py"
 ENGINES = ("grid", "spark", "dask", "sort")
 FILE_RECORDS = 500_000
-"""50 MB: a partition that Dask's workers can sort in 1 GB."""
+"""The records in one input file. They take 50 MB, which a Dask worker can sort within 1 GB."""
 CORES = capacity.cpus()
 LOOK_S = 1.0
-"""Between two looks at the memory in use."""
+"""The interval between two measurements of the memory in use."""
 
 
 def spark() -> None:
@@ -92,7 +92,7 @@ def dask() -> None:
 
 
 def _command(engine: str, folder: Path) -> list[str] | None:
-    """Return what sorts input/ into output/; None if it isn't installed."""
+    """Return the command that sorts input/ into output/, or None if the engine isn't installed."""
     if engine == "grid":
         (folder / "job.py").write_text(
             EXAMPLE.read_text().replace("# ///\n", '# [tool.grid]\n# memory = "1GB"\n# ///\n', 1)
@@ -110,7 +110,10 @@ def _command(engine: str, folder: Path) -> list[str] | None:
 
 
 def _timed(command: list[str], folder: Path, limit_s: float) -> tuple[float, float]:
-    """Return seconds, and the most MB that all its processes had. Raises ValueError if it fails."""
+    """Run `command`, and return its duration in seconds and its processes' peak memory in MB.
+
+    Raises ValueError if the command fails or exceeds `limit_s`.
+    """
     (folder / "tmp").mkdir()
     environment = {
         **os.environ,
@@ -119,7 +122,8 @@ def _timed(command: list[str], folder: Path, limit_s: float) -> tuple[float, flo
         "SPARK_LOCAL_IP": "127.0.0.1",
     }
     environment |= {"PYSPARK_PYTHON": sys.executable, "GRID_SLOTS": str(CORES)}
-    os.sync()  # what the one before has written
+    # Flush the previous engine's writes, so that they don't slow this engine down.
+    os.sync()
     peak_mb, began_s = 0.0, time.perf_counter()
     with (
         (folder / "log").open("w") as log,

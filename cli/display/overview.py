@@ -234,9 +234,7 @@ def job_state(job: Mapping[str, Any]) -> str:
 
 
 def owner_of(row: Mapping[str, Any]) -> str:
-    """Return the owner of a machine or job: the user name if known, or else the owner's short
-    id.
-    """
+    """Return the user name of a machine's or job's owner, or else the owner's short id."""
     return clean(
         str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", "")))
     )
@@ -270,9 +268,9 @@ def _where(job: Mapping[str, Any], call: str) -> str:
 def _place(job: Mapping[str, Any], call: str) -> str:
     """Return the text for the column "where".
 
-    For a running job, that is the list of its machines. For an ended job, it is a command that
-    shows the result, or else the time since the job ended. `call` is the name or id to use in that
-    command.
+    For a running job, the text lists its machines. For an ended job, it is a command that shows the
+    result, or else the time since the job ended. `call` is the job's name or id, as that command
+    should give it.
     """
     state, files = str(job.get("state", "")), int(job.get("files") or 0)
     machines = ", ".join(map(str, job.get("machines", ())))
@@ -304,8 +302,8 @@ def _machines(
 ) -> list[Line]:
     """Return one line per machine if they fit into `height` lines.
 
-    Otherwise this machine (`own`) and machines with a note come first, and the rest are arranged in
-    columns.
+    Otherwise this machine (`own`) and the machines that have a remark (see `_note`) come first, and
+    the rest are arranged in columns.
     """
     names = short_names([str(peer.get("name") or short(str(peer.get("id", "")))) for peer in peers])
     names = [
@@ -405,7 +403,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":
-        why = "" if peer.get("update") else ", because this one is too old"
+        why = "" if peer.get("update") else ", because this machine is too old"
         return f"can't talk to this machine{why}", "red"
     if state == "leaving":
         return "is leaving", "yellow"
@@ -418,7 +416,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     ):
         return "quarantined from a running job: a wrong result", "red"
     if copy := peer.get("copy"):
-        return f"a duplicate of this peer at {copy} was turned away", "yellow"
+        return f"a duplicate of this peer at {copy} was refused", "yellow"
     if reason := peer.get("idle_because"):
         return str(reason), "yellow"
     whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(

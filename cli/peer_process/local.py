@@ -77,9 +77,7 @@ class LocalGrid:
         return self._root
 
     def ready(self) -> None:
-        """Start the remaining peers and wait until all are ready. Raises ControlError if one
-        fails.
-        """
+        """Start the remaining peers and wait for all. Raises ControlError if a peer fails."""
         wait_ready(self._processes[0], self._log(0))
         if self._peers == 1:
             return

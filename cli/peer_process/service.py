@@ -2,7 +2,7 @@
 
 `grid join --service` installs the unit, and `grid leave` removes it. The invite that lets a machine
 join a grid is a secret, and must not appear in the unit file or in systemd's journal. The command
-therefore uses the invite itself, before it starts the unit.
+therefore joins the grid before it starts the unit, so that the unit needs no invite.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
             warning = client.call("trust", peers=trust)["warning"]
             own = client.call("status")["peers"][0]
             invite = ""
-            # This machine's role may not allow it to create invites.
+            # The error is ignored, because this machine's role might not permit creating invites.
             with contextlib.suppress(ControlError):
                 invite = client.call("invite")["invite"]
             ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}

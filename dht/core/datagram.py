@@ -27,8 +27,8 @@ VERSION = 1
 MAGIC = b"pgd"
 DATAGRAM_DOMAIN = "grid/datagram/1"
 DATAGRAM_BYTES_MAX = 1_400
-"""The size limit that avoids fragmentation on Ethernet (1,500), PPPoE (1,492) and WireGuard
-(1,420).
+"""The size limit of a datagram. It avoids fragmentation on Ethernet, PPPoE and WireGuard, whose
+packets hold at most 1,500, 1,492 and 1,420 bytes.
 """
 ID_LENGTH = 8
 """The length of a message id in bytes. It is long enough that an attacker who cannot see a request
@@ -90,7 +90,7 @@ class Envelope(NamedTuple):
 
 
 class OtherVersion(Exception):
-    """The datagram has another protocol version, which is given in `args[0]`."""
+    """The datagram's protocol version, which is given in `args[0]`, differs from ours."""
 
 
 def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:

@@ -45,7 +45,9 @@ CHECKSUM_DOMAIN = b"grid/invite/1"
 CHECKSUM_BYTES = 4
 DIGEST_BYTES = 16
 ADDRESSES_MAX = 4
-"""The most addresses in an invite. Some may be unreachable, but the text must be easy to paste."""
+"""The most addresses in an invite. An invite lists several because some may be unreachable, but
+only a few, so that its text stays easy to paste.
+"""
 ADDRESS_CHARS_MAX = 270
 """Enough characters for a DNS name (253, by RFC 1035) and a port."""
 INVITE_CHARS_MAX = 4_096
@@ -188,9 +190,7 @@ class Grant(Struct, frozen=True):
 
     @property
     def terms(self) -> bytes:
-        """The hash of the inviter's key, the roles, the owner, the number of uses and the
-        expiry.
-        """
+        """The hash of the inviter's key, the roles, the owner, `uses` and the expiry."""
         return digest((self.chain[-1].key, self.roles, self.owner, self.uses, self.expires_s))
 
 

@@ -8,9 +8,10 @@ the founder A invites B and B invites C, then C's chain is (root signs A, A sign
 
 - Every signer must have the `INVITE` role, and can give only roles that it has itself. An admin can
   give any role.
-- Each certificate names an owner, which identifies the person to whom the machine belongs. Owners
-  decide whose jobs run without a sandbox, so a signer must not be able to name an arbitrary person.
-  The owner must be the new machine itself or the signer's owner, unless the signer is an admin.
+- Each certificate names an owner, which identifies the person to whom the machine belongs. Peers
+  use this field to decide whose jobs run without a sandbox, so a signer must not be able to name an
+  arbitrary person. The owner must be the new machine itself or the signer's owner, unless the
+  signer is an admin.
 - A revoked key invalidates every chain that contains it, unless an admin has explicitly kept a
   later certificate of the chain.
 - An expired certificate also invalidates the chain, unless it or a later certificate of the chain

@@ -34,9 +34,7 @@ class Buckets:
         return max(0.0, self._full_at_s.get(name, now_s) - now_s - self._burst_s)
 
     def take(self, name: Hashable, now_s: float, tokens: int = 1) -> None:
-        """Remove `tokens` from a bucket, even if it goes into debt. A negative number adds
-        tokens.
-        """
+        """Remove `tokens` from a bucket, even if it goes into debt. A negative number adds some."""
         self._full_at_s[name] = (
             max(self._full_at_s.pop(name, now_s), now_s) + tokens * self._token_s
         )

@@ -53,7 +53,10 @@ class Introductions:
         return len(self._going_on)
 
     def chain_of(self, key: bytes) -> Chain | None:
-        """Return the valid chain of a peer or of a stored record's issuer, or None."""
+        """Return the valid certificate chain of `key`, or None if there is none.
+
+        The key may belong to a peer, or to the issuer of a DHT record that this node stores.
+        """
         now_s = self._clock()
         chain = self.trust.chain(key, now_s)
         if chain is None and (chain := self._storage.chain_of(key)) is not None:

@@ -86,8 +86,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         if n_jobs is not None and n_jobs > 0:
             return n_jobs
-        # Ask in a task, because a task's result is recorded. A restarted script then gets the same
-        # number even if the grid's size has changed.
+        # Call `grid.slots` in a task, because a task's result is recorded. A restarted script then
+        # gets the same number even if the grid's size has changed.
         self._slots = self._slots or grid.submit(grid.slots).result()
         # Return at least 2, because with 1 joblib would make the calls in this process.
         return max(2, self._slots + 1 + (n_jobs or -1))
@@ -188,9 +188,10 @@ class _Run:
         while True:
             # Wait until the queue has an entry, but leave the entry in the queue.
             self._done.put(self._done.get())
-            # A future that is already done is added to the queue by `_launch`, under the lock.
-            # Taking the lock therefore waits for those additions. The queue is sorted by order of
-            # completion, so a restarted script picks the same future.
+            # `_launch` holds the lock while it adds futures that are already done to the queue, so
+            # taking the lock waits until all of them have been added. The queue is sorted by order
+            # of completion. A restarted script therefore takes the same future next as the first
+            # run did.
             with self._lock:
                 if self._closed:
                     return

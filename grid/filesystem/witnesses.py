@@ -31,8 +31,8 @@ def believed(
 
     A leader counts as one of its own followers. Its claim is accepted only if no rival in its
     history has more followers. In addition, either one follower must have the submit role, or the
-    followers must outnumber half of the largest group of replicas that answered. This stops a lone
-    worker from declaring itself the leader.
+    leader must have more than half as many followers as there are replicas in the largest Raft
+    group that answered. This stops a lone worker from declaring itself the leader.
     """
     reported = {
         peer: status.standing

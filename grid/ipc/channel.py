@@ -76,8 +76,7 @@ class Channel:
             return True
 
     def receive(self) -> tuple[Any, bytearray]:
-        """Wait for the next frame, and return its message and its body. The caller may modify the
-        body.
+        """Wait for the next frame, and return its message and body. The caller may modify the body.
 
         Raises ChannelClosed at the end of the stream, and FrameError for a malformed frame.
         """
@@ -108,9 +107,7 @@ class Channel:
         self._buffer += data
 
     def _complete(self, begun: bytearray, size: int) -> bytearray:
-        """Return a body of `size` bytes that starts with `begun`, reading the rest without a
-        copy.
-        """
+        """Return a body of `size` bytes that starts with `begun`. The rest is read in place."""
         body, at = bytearray(size), len(begun)
         body[:at] = begun
         while at < size:

@@ -38,8 +38,8 @@ INLINE_BYTES_MAX = 1 << 20
 and the message's `path` names that file.
 """
 NAMES_SUFFIX = ".names"
-"""The suffix that, added to a blob's hash, names a folder of links to that blob. The links let a
-task open the blob under its original file names.
+"""The suffix of a folder whose name is a blob's hash plus this suffix. The folder holds links to
+the blob, which let a task open the blob under its original file names.
 """
 
 PROGRESS = struct.Struct("<qqqq")
@@ -179,7 +179,7 @@ class Setup(ToChild, tag=1, frozen=True):
     """
     logged: bool = True
     """True if the peer stores the text that tasks print. If it is false, the peer stores nothing,
-    and only displays the text of long-running tasks while they run.
+    and displays only the text that long-running tasks print before they finish.
     """
     unsent: str = ""
     """The path of a JSON file that lists the files next to the script that were not sent with the
@@ -346,8 +346,8 @@ class Compare(ToChild, tag=11, frozen=True):
 
     When a script is rerun after a takeover, equal arguments may be pickled to different bytes, and
     the peer cannot unpickle them to check. The body holds the recorded segment, of `old_bytes`
-    bytes, followed by the segment that the driver has just sent. Both hold the `count` tasks from
-    `first` on. The driver answers with `Same`, and may send other messages before that.
+    bytes, followed by the segment that the driver has just sent. Both hold `count` tasks, starting
+    at `first`. The driver answers with `Same`, and may send other messages before that.
     """
 
     id: int
@@ -466,7 +466,7 @@ class Page(FromChild, tag=23, frozen=True):
 
 
 class Cancel(FromChild, tag=25, frozen=True):
-    """Cancels the tasks [lo, hi) of a stage, or all from `lo` on if `hi` is -1.
+    """Cancels the tasks [lo, hi) of a stage. If `hi` is -1, the range has no upper end.
 
     `reason` is shown to users.
     """
@@ -527,9 +527,10 @@ class Print(FromChild, tag=29, frozen=True):
 
 
 class Waiting(FromChild, tag=30, frozen=True):
-    """Reports that a worker's task has started (`blocked`) or stopped waiting for a nested stage.
+    """Reports that a worker's task has begun to wait for a nested stage (`blocked` is true), or has
+    stopped waiting.
 
-    While the task waits, the peer may use its slot to run another task.
+    While the task waits, the peer may run another task on the task's core.
     """
 
     blocked: bool
@@ -558,9 +559,11 @@ class Fetch(FromChild, tag=32, frozen=True):
     offset: int = 0
     length: int = 0
     into: str = ""
-    """The name of a new file in the spool, if only `length` bytes from `offset` on are needed.
-    Unless the whole blob is already here, the peer writes those bytes to that file. `Reply.path`
-    then names the file, and the child owns it.
+    """The name of a new file in the spool. It is set if the child needs only the `length` bytes
+    that start at `offset`.
+
+    Unless the whole blob is already on this machine, the peer writes those bytes to that file.
+    `Reply.path` then names the file, and the child owns it.
     """
     name: str = ""
     """A file name under which to link a blob that is already in the folder `Setup.loans_folder`."""
@@ -586,8 +589,9 @@ class OpenInput(FromChild, tag=33, frozen=True):
 
 
 class ListInputs(FromChild, tag=34, frozen=True):
-    """Asks for the job's input files. `Reply.path` is a file with a JSON list of [name, size,
-    ...].
+    """Asks for the job's input files.
+
+    `Reply.path` names a JSON file with one list `[name, size, ...]` for each input file.
     """
 
     id: int
@@ -630,8 +634,8 @@ class Resume(FromChild, tag=45, frozen=True):
 class Checkpoint(FromChild, tag=46, frozen=True):
     """Asks the peer to save the script's state, which is the body.
 
-    In the job's log, the state replaces all calls since the last `Resume`. Afterwards the driver
-    must send its functions again with `Define`.
+    In the job's log, the state replaces the record of all calls since the last `Resume`. Afterwards
+    the driver must send its functions again with `Define`.
     """
 
     id: int

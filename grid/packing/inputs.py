@@ -236,9 +236,7 @@ class _PackWriter:
         return self._folder / f"{len(self.packs):06}.pack"
 
     def _publish(self, path: Path, name: str, members: list[tuple[str, int, int]]) -> None:
-        """Record the files of the pack whose hash is `name`. Delete the pack if it is a
-        duplicate.
-        """
+        """Record the files of the pack whose hash is `name`, and delete a duplicate pack."""
         if name in self._known:
             path.unlink()
         else:

@@ -28,7 +28,9 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 
 RESOLVE_S_MAX = 300.0
-"""The time after which uv is assumed to hang. Even an empty cache and a slow network need less."""
+"""The time after which uv is assumed to hang. uv needs less even with an empty cache and a slow
+network.
+"""
 CACHE_S = 24 * 3600.0
 """The time for which a lock file is reused. After it, unpinned packages pick up new releases."""
 CACHE_FILES_MAX = 500
@@ -89,7 +91,7 @@ def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
 def resolve(
     wanted: list[Requirement], python: str, cache: Path | None = None, *, complete: bool = False
 ) -> str:
-    """Return the text of the lock file for `wanted` on the minor Python version `python`.
+    """Return the text of the lock file for `wanted`, on a Python version such as "3.12" (`python`).
 
     If `complete` is true, `wanted` already lists every package to install, so dependencies are not
     added. Raises PackError if the requirements can't be resolved.

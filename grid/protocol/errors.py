@@ -28,9 +28,7 @@ class BlobLostError(PeerError):
 
 
 class FencedError(RefusedError):
-    """A message comes from an outdated term of leadership, or from a peer that is not the
-    leader.
-    """
+    """A message comes from an outdated term of leadership, or its sender is not the leader."""
 
     code = "fenced"
 

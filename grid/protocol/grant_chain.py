@@ -217,8 +217,9 @@ class HeldChains:
 
         A chain is useless as proof if the leader that started it died before the job's log recorded
         that leader. The choice is therefore random, so that repeated attempts find a valid chain.
-        If this peer holds no tasks, return the latest chain, because a task that was reassigned may
-        still be running on this peer.
+
+        If this peer holds no tasks, return the latest chain. This peer may still need the proof,
+        because a task that was reassigned to another peer may still be running here.
         """
         links = rng.choice(self._chains) if self._chains else self._latest
         return tuple(link.signed for link in links)

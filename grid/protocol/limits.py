@@ -45,8 +45,8 @@ STEAL_LOW_WATER_S: Final = 0.25
 tasks then arrive before it becomes idle.
 """
 STEAL_TIMEOUT_S: Final = 5.0
-"""The time that a thief waits for a reply, and that a victim waits for a grant's
-acknowledgement.
+"""The time that a thief waits for a reply. A victim waits equally long for the thief to acknowledge
+a grant.
 """
 STEAL_BACKOFF_S: Final = 0.02
 """The pause after a thief's first unsuccessful request for tasks. It doubles with each further
@@ -61,8 +61,8 @@ tasks again.
 THIEVES_PER_S_MAX: Final = 128
 """The number of requests per second that a leader accepts from idle thieves.
 
-If the thieves would send more, the leader asks each of them to slow down. The total rate stays the
-same, so new tasks are still found quickly.
+If the thieves would send more, the leader asks each of them to slow down. Together they still ask
+at this rate, so some thief soon finds any new tasks.
 """
 REFERRAL_S: Final = 1.0
 """After referring a thief to a helper, the leader assumes that the thief has taken some of the
@@ -110,8 +110,8 @@ STAGES_MAX: Final = 1_000_000
 about 1 KiB of the leader's memory.
 """
 LOOPS_MAX: Final = 256
-"""The most loops (calls of `grid.resume`) in a script whose checkpoints are saved. The limit exists
-because the last checkpoint of each loop stays in the job's log.
+"""The most loops (calls of `grid.resume`) of one script for which checkpoints are saved. The limit
+exists because the last checkpoint of each loop stays in the job's log.
 """
 CHECKPOINT_BLOBS_MAX: Final = 12_000
 """The most blobs that one checkpoint may refer to, since the list must fit into one log entry."""
@@ -159,8 +159,8 @@ RESULT_MEMORY_BYTES_MAX: Final = 64 << 20
 disk.
 """
 CREDIT_BYTES: Final = 16 << 20
-"""The flow control window for results. At most this many bytes may have been sent to a process that
-has not yet confirmed reading them.
+"""The flow control window for results. At most this many bytes of results may be outstanding, which
+means sent to a process but not yet confirmed as read.
 """
 TASKS_AHEAD_MAX: Final = 1 << 21
 """If a stage has more unfinished tasks than this, the process that creates them must pause."""
@@ -188,9 +188,7 @@ The reserve covers two needs. Up to 8 MiB of a job's events may be buffered in m
 written twice: to the job's log and to its output file. Compacting the log copies another 12 MiB.
 """
 PRINT_BYTES_MAX: Final = 4 << 20
-"""The amount of text printed by tasks that a leader keeps for users. The oldest is dropped
-first.
-"""
+"""The amount of tasks' printed text that a leader keeps. The oldest text is dropped first."""
 PRINT_BYTES_PER_S: Final = 256 << 10
 """The rate at which a helper may send the leader text that tasks printed. The excess is dropped,
 and only its size is reported.

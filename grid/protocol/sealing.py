@@ -37,9 +37,7 @@ def seal(env: Mapping[str, str], key: bytes) -> bytes:
 
 
 def unseal(spec: JobSpec, key: bytes) -> dict[str, str]:
-    """Decrypt a job's variables. Raises RefusedError for a wrong key, and CodecError for bad
-    data.
-    """
+    """Decrypt a job's variables. Raises RefusedError for a wrong key, CodecError for bad data."""
     if not (spec.sealed_env or key):
         return {}
     return dict(codec.decode(_decrypt(spec.sealed_env, key), tuple[tuple[str, str], ...]))

@@ -42,7 +42,8 @@ class ReplicaStore:
         """Return the folders of all replicas, including incomplete ones."""
         found: list[Path] = []
         with suppress(FileNotFoundError):
-            # There may be 10,000 ended jobs, for which `glob` is slow.
+            # `os.listdir` is used because there may be 10,000 ended jobs, and `glob` is slow on
+            # that many folders.
             for job in os.listdir(self.folder):
                 with suppress(OSError):
                     found += [
@@ -70,7 +71,7 @@ class ReplicaStore:
     def holds_data(self, place: Path) -> bool:
         """Return whether the folder holds any data.
 
-        Files that an interrupted creation or deletion of a journal leaves behind don't count.
+        Leftover files from an interrupted creation or deletion of a journal don't count as data.
         """
         return any(path.name not in (NEW_NAME, MARK_NAME) for path in place.glob("*"))
 

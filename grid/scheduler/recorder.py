@@ -83,8 +83,9 @@ GATHER_S: Final = 0.1
 it.
 """
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
-"""This many bytes of arguments are stored for each job, so that a replay can compare them. Beyond
-that only hashes are stored, and a replay runs all tasks of a segment whose hash differs.
+"""This many bytes of arguments are stored for each job, so that a replay can compare them. For
+further arguments, only the hashes are stored. If such a segment's hash differs in a replay, all of
+its tasks run again.
 """
 COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
@@ -97,8 +98,8 @@ It was measured with a range whose results were 5,000 integers.
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """One event holds at most this much of the script's output."""
 OUTPUT_CHECK_BYTES: Final = 1 << 20
-"""The disk's free space is checked each time that the output has grown by this much, because there
-must still be room for the job's outcome.
+"""The disk's free space is checked each time that the output has grown by this much. The check
+keeps the output from using up the room that is needed to record how the job ended.
 """
 BLOBS_NAMED_MAX: Final = 1 << 16
 """The maximum number of blobs stored by tasks that are recorded in the log.
@@ -172,8 +173,8 @@ class Recorder:
     ) -> None:
         """Record the results of tasks [lo, hi).
 
-        `body` holds the results from task `first` on, and the caller still owns it afterwards.
-        `stored` names a blob that already holds these bytes, if there is one.
+        `body` holds the results that start with task `first`, and the caller still owns `body`
+        afterwards. `stored` names a blob that already holds these bytes, if there is one.
         """
 
     def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
@@ -390,8 +391,8 @@ class EventRecorder(Recorder):
     def again(self, event: JobEvent) -> None:
         """Record an event that the caller has built.
 
-        For example, a replay records an earlier result again if its task has a different index in
-        the new run.
+        For example, a replay records an earlier result again if the result's task has a different
+        index in the new run.
         """
         self._append(event)
 

@@ -45,8 +45,8 @@ log = logging.getLogger(__name__)
 ACCEPT_PAUSE_S: Final = 0.1
 """The pause after `accept` has failed, for example because no file descriptor was free."""
 ADMIT_MARGIN_S: Final = 1.0
-"""This peer gives up checking an invite this much earlier than the joining machine gives up
-waiting, so that the machine still receives the reason.
+"""The margin by which the check of an invite times out before the joining machine's own timeout.
+The joining machine is then still waiting, and can be sent the reason for the failure.
 """
 
 

@@ -1,6 +1,4 @@
-"""What a terminal is shown: colour, moving lines, live views; and that none of it appears
-elsewhere.
-"""
+"""Tests that colour, progress lines and live views appear on a terminal, and nowhere else."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes find each other, notice who is gone, keep records and answer: in virtual time, and on
+"""Tests peer discovery, failure detection and records of DHT nodes, in virtual time and on
 loopback.
 """
 
@@ -49,8 +49,8 @@ def protocol_of(node: Node) -> Protocol:
 
 
 def is_settled(node: Node) -> bool:
-    """Whether the node has met whom it heard of, and is answered as fast as nodes that have nothing
-    else to do.
+    """Return whether the node has contacted all peers that it has heard of, and gets fast
+    answers.
     """
     protocol = protocol_of(node)
     return (
@@ -181,10 +181,10 @@ async def test_a_split_grid_meets_again_when_the_link_heals(autojump_clock: Mock
 async def test_no_subtree_of_ids_stays_unknown(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Peers that all know only their own side of the id space never find the other by lookups
-    alone.
+    """If peers know only their own half of the id space, lookups alone never find the other
+    half.
     """
-    # as 200 peers with the usual buckets
+    # With such small buckets, 60 peers behave like 200 peers with buckets of the usual size.
     monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 6)
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
@@ -376,8 +376,8 @@ async def test_with_many_gone_every_lookup_answers_in_two_seconds(
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
         await grid.start_all(count)
-        # nodes that found a grid in one process are busy with each other's signatures first, which
-        # is not asked here
+        # The nodes share one process, and are busy verifying signatures at first. Wait for that to
+        # end, because this test is not about startup.
         await until(
             lambda: all(
                 grid.knows(n) >= count // 2 and is_settled(node) for n, node in grid.nodes.items()
@@ -559,9 +559,7 @@ async def test_many_large_records_under_one_key_are_read_in_pages(
 
 @pytest.mark.long
 async def test_records_outlive_their_issuer_and_churn(autojump_clock: MockClock) -> None:
-    """The issuer leaves, then every holder in turn is replaced by a newcomer; the reader was never
-    one of them.
-    """
+    """The issuer leaves, and newcomers replace all holders. The reader never held the record."""
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(10)

@@ -1,10 +1,11 @@
-"""Runs an example on three peers, and kills the one that leads it while it is surely not over.
+"""Runs an example on three peers, and kills the job's leader before the job can finish.
 
     def test_digits(three_peers):
         run = three_peers.survives("digits.py", before="for epoch in")
         assert "accuracy" in run.out
 
-The copy that is submitted has one more line, a gate, which opens after the death.
+The submitted copy of the example has an extra line, called a gate. The script blocks at that line
+until the leader has been killed.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ from tests.e2e.survival import jobs
 from tests.program import ROOT
 
 INSTALL_S = 600.0
-"""The first to need scikit-learn fetches and unpacks a hundred megabytes."""
+"""The timeout for a job. It is long because the first job that needs scikit-learn installs 100
+MB.
+"""
 
 
 def share_environments(peer: Peer) -> None:
-    """Let a peer that has had no job use the environments of `grid run`: each is then built once
-    for all tests.
+    """Make a new peer use the package environments of `grid run`, so that each is built only
+    once.
     """
     shared = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
     shared.mkdir(parents=True, exist_ok=True)
@@ -38,7 +41,7 @@ def share_environments(peer: Peer) -> None:
 
 @dataclass(frozen=True)
 class Survived:
-    """A job that ended well. `folder` has the files that it left."""
+    """A job that succeeded. `folder` holds its output files."""
 
     out: str
     err: str
@@ -47,7 +50,7 @@ class Survived:
 
 
 class ThreePeers:
-    """Three peers of one slot. Who was killed comes back for the next job."""
+    """Three peers that each run one task at a time. A killed peer is restarted for the next job."""
 
     def __init__(self, grid: Grid) -> None:
         grid.options = ["--allow-network"]
@@ -57,7 +60,7 @@ class ThreePeers:
         jobs.can_come_back(self.peers)
 
     def whole(self) -> list[Peer]:
-        """All three, running."""
+        """Restart any killed peer, and return all three."""
         jobs.revive(self.peers)
         return self.peers
 
@@ -69,10 +72,10 @@ class ThreePeers:
         before: str = "",
         when: str = "True",
     ) -> Survived:
-        """Run a file of examples/. Its leader dies at the line that begins with `before`, or else
-        after the last one.
+        """Run a file of examples/, and kill its leader at the line that begins with `before`.
 
-        when: an expression of the script, for a line in a loop.
+        Without `before`, the leader is killed after the last line. If the line is in a loop, `when`
+        can give a condition, in the script's variables, that selects the iteration.
         """
         shutil.copytree(
             ROOT / "examples",
@@ -94,7 +97,7 @@ class ThreePeers:
     def script_survives(
         self, text: str, *options: str, file: str = "job.py", arguments: Sequence[str] = ()
     ) -> Survived:
-        """Run a script. Its leader dies when it, or one of its tasks, has called `gate()`."""
+        """Run a script, and kill its leader once the script or one of its tasks calls `gate()`."""
         peers = self.whole()
         job = jobs.submit(peers[0], peers, text, *options, file=file, arguments=arguments)
         until(
@@ -108,7 +111,7 @@ class ThreePeers:
         return self.result(job)
 
     def result(self, job: jobs.Watched) -> Survived:
-        """Wait until a job has ended well."""
+        """Wait for a job to succeed, and download its output."""
         witness = job.witnesses[0]
         folder = Path(tempfile.mkdtemp(dir=witness.folder.parent))
         waited = witness("wait", job.id, within_s=INSTALL_S)

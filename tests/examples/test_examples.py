@@ -1,5 +1,7 @@
-"""The examples print and leave the same in plain Python (`map` for `grid.map`), on this machine's
-grid and on two peers.
+"""Tests that each example produces the same output and files in three ways of running it.
+
+The ways are plain Python (with the built-in `map` for `grid.map`), a grid on this machine alone,
+and a grid of two peers.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ EXAMPLES = (
     "project/main",
 )
 PLAIN = "import builtins\nmap = builtins.map\n"
-"""The module `grid` for plain Python."""
+"""The source of a substitute `grid` module, for the run in plain Python."""
 PYTHON = "import sys\nprint(sys.executable)\n"
 RUN_S = 600.0
-"""The first to need scikit-learn fetches and unpacks a hundred megabytes."""
+"""The timeout for a run. It is long because the first run that needs scikit-learn installs 100
+MB.
+"""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,6 @@
-"""Memory that a driver shares: what is in it, when it is written anew, how much of it there is."""
+"""Tests the shared memory in which a script passes arguments: its contents, reuse and size
+limit.
+"""
 
 from __future__ import annotations
 
@@ -120,9 +122,7 @@ def test_large_argument_goes_through_shared_memory(tmp_path: Path) -> None:
 
 @pytest.mark.real
 def test_arguments_that_tasks_keep_and_change_stay_theirs(tmp_path: Path) -> None:
-    """Each page is written where the one before was, unless a task still has that; what a task
-    changes, it alone sees.
-    """
+    """Memory is reused unless a task still refers to it. A task's changes stay private to it."""
     done = run(
         tmp_path,
         """

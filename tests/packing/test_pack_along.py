@@ -1,6 +1,4 @@
-"""What goes along with a script by itself: the files that it names, and modules imported by
-name.
-"""
+"""Tests which files and modules are sent with a script automatically because it names them."""
 
 from __future__ import annotations
 
@@ -43,7 +41,7 @@ def home(desk: Path) -> Path:
 
 
 def sent(home: Path, text: str, *arguments: str) -> list[str]:
-    """What goes along with a script of this text."""
+    """Return the names of the files that are sent with a script that has this text."""
     return sorted(set(members(packed(home, text, arguments))) - {"job.py"})
 
 

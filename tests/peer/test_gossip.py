@@ -1,4 +1,4 @@
-"""News among neighbours: taken, passed on once, and set right for who is behind."""
+"""Tests that peers accept job announcements, forward them once, and correct outdated neighbours."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Clock = trio.testing.MockClock
 
 
 class Peer:
-    """One peer's gossip, and what it says to whom."""
+    """One peer's gossip component, with a record of the messages that it sends."""
 
     def __init__(self) -> None:
         self.board = JobBoard()
@@ -58,7 +58,7 @@ class Peer:
         )
 
     def told(self, peer: PeerId) -> list[tuple[int, int, str]]:
-        """What was said to it since the last time."""
+        """Return the announcements that were sent to `peer` since the last call."""
         found = [(m.epoch, m.version, m.state) for to, m in self.outgoing.sent if to == peer]
         self.outgoing.sent = [(to, m) for to, m in self.outgoing.sent if to != peer]
         return found
@@ -107,9 +107,7 @@ async def test_neighbours_are_asked_what_they_know_when_they_are_chosen_or_come(
 async def test_who_has_just_joined_has_neighbours_as_soon_as_it_knows_others(
     autojump_clock: Clock, peer: Peer
 ) -> None:
-    """News are told to neighbours only: a job of which a newcomer does not hear at its start it
-    hears of seconds later.
-    """
+    """Announcements go only to neighbours, so a newcomer without any would learn of jobs late."""
     contacts: list[Any] = []
     kept: dict[PeerId, float] = {}
     peer.gossip.node = cast(Any, SimpleNamespace(contacts=lambda: contacts))
@@ -180,8 +178,8 @@ async def test_replicas_that_were_all_replaced_are_known_to_a_newcomer_by_their_
 
 
 def alone(name: bytes) -> Announcement:
-    """A branch that one replica opened when it had lost the others, and in which the job has
-    ended.
+    """Return the announcement of a job that ended in a branch, which one isolated replica
+    opened.
     """
     proof = LeaderProof((LEADER.id,), (endorse(JOB, name, 2, LEADER.id, LEADER),))
     branch = Branch(name, (b"",), 1, 1)
@@ -192,8 +190,9 @@ def alone(name: bytes) -> Announcement:
 
 
 async def test_where_two_ends_of_a_job_meet_both_sides_hear_of_both(peer: Peer) -> None:
-    """After a long cut neither counts the other among its neighbours: the one that is told first
-    knows both.
+    """After a long network split, the two sides are not neighbours.
+
+    The peer that learns of both outcomes must therefore pass each one to the other side.
     """
     peer.gossip.hear(alone(b"z"), FAR)
     peer.outgoing.sent.clear()

@@ -1,4 +1,4 @@
-"""News of a job is believed from its leader only."""
+"""Tests that an announcement of a job's state is accepted only from the job's leader."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ def test_replicas_of_an_accepted_leader_proof_vouch_for_later_ones() -> None:
     known = proof(NEWCOMERS[0], NEWCOMERS[:3], 2)
     check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[1].id])
     with pytest.raises(RefusedError, match="known voters"):
-        # it is named, but said nothing
+        # The proof lists this replica as a voter, but has no signature from it.
         check_announcement(led_by(NEWCOMERS[0], known), HELD, [NEWCOMERS[2].id])
 
 

@@ -1,4 +1,4 @@
-"""What becomes of a task that misses what another task has stored."""
+"""Tests what happens to a task that needs a lost blob (a file that another task has stored)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class World:
         return b"x" if self.there else None
 
     async def restart(self, why: str) -> None:
-        """It was started anew too often already."""
+        """Count a request to restart the script, and act as if it had been restarted too often."""
         await trio.lowlevel.checkpoint()
         self.restarts += 1
         self.why = why

@@ -1,4 +1,4 @@
-"""Whole peers on a simulated clock and network, which join by real invites."""
+"""Runs complete peers on a simulated clock and network. The peers join with real invites."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from simulations.host import PORT, Host, memberships
 from simulations.setting import Setting
 
 SPREAD_S = 30.0
-"""What is promised for a revocation, on the simulated clock."""
+"""The simulated time within which a revocation must reach all peers."""
 
 
 class Machine(Host):
-    """A host whose home is empty but for its key."""
+    """A simulated host whose data folder initially holds only its key."""
 
     @property
     def members(self) -> Members:
@@ -39,12 +39,12 @@ class Machine(Host):
 
     @property
     def why_out(self) -> str:
-        """What its user is told; empty while it takes itself for a member."""
+        """The reason that its user is given for the loss of membership, or "" if there is none."""
         out = Home(self.home).out
         return out.read_text() if out.exists() and not self.up else ""
 
     def sees(self, *others: Machine) -> bool:
-        """Whether it is connected to just these."""
+        """Return whether this machine is connected to exactly the machines `others`."""
         return self.up and set(self.members.mesh.connected()) == {
             each.identity.id for each in others if each is not self
         }
@@ -76,8 +76,9 @@ class Lab(Setting):
     async def join(
         self, invite: str | None = None, at: Machine | None = None, made: Machine | None = None
     ) -> Machine:
-        """Start one more machine; without an invite it founds the grid. at: the member that it
-        asks.
+        """Start another machine, which joins with `invite`, or founds the grid if there is none.
+
+        If `at` is given, the machine presents the invite to that member.
         """
         made = made or self.machine()
         if invite and at:
@@ -103,7 +104,7 @@ class Lab(Setting):
         assert await self.until(lambda: bool(condition()), SPREAD_S)
 
     async def together(self, *machines: Machine) -> None:
-        """These are connected to each other and nobody else, and agree."""
+        """Wait until these machines are connected only to one another, and have the same roster."""
         await self.soon(
             lambda: (
                 all(each.sees(*machines) for each in machines)
@@ -116,7 +117,7 @@ class Lab(Setting):
 
 
 def simulated(story: Callable[[Lab], Awaitable[None]]) -> Callable[[Path], None]:
-    """Make a test of a story."""
+    """Turn an async function that takes a `Lab` into a test that runs in simulated time."""
 
     def test(tmp_path: Path) -> None:
         async def main() -> None:

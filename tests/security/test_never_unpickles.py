@@ -1,8 +1,9 @@
-"""The peer, the scheduler and the command line never unpickle: by their source, and as they run.
+"""Tests that the peer, the scheduler and the command line never unpickle anything.
 
-They share modules of `grid.api` with users' processes, which do. So the walk goes from name to
-name: through each import, also those inside functions, to each function, class or constant that is
-used, and on from there.
+The tests check both the source and the running code. These programs share modules of `grid.api`
+with users' processes, which do unpickle. The source is therefore checked name by name instead of
+module by module. The check follows every import, including those inside functions, to each
+function, class or constant that is used, and continues from there.
 """
 
 from __future__ import annotations
@@ -37,14 +38,16 @@ LIBRARIES = (
     "dask",
     "concurrent.futures.Process",
 )
-"""They unpickle by themselves."""
+"""The libraries that unpickle data themselves."""
 NOT_FOLLOWED = {
     # `import grid` makes one; only a worker gives it pickled state
     "grid.api.settings.modules.Modules",
     # the session of a script, for files that a job stored; those in grid:// need none
     "grid.api.session.current.current",
 }
-"""Where a name is too coarse. The audit hook below runs through both."""
+"""The names that are not followed, because the peer and commands use only their parts that don't
+unpickle. The test with the audit hook, below, covers both at run time.
+"""
 FILES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
     for package in ("cli", "dht", "grid")

@@ -1,4 +1,4 @@
-"""How fast blobs arrive, by what has arrived."""
+"""Tests the estimate of download speed, which is based on earlier downloads."""
 
 from __future__ import annotations
 

@@ -113,7 +113,7 @@ async def test_hash_seed_is_fixed(job: JobProcesses, pool: WorkerPool, setup: wi
 
 
 async def test_modules_beside_the_script(tasks: Tasks, setup: wire.Setup) -> None:
-    """Also such as are called like packages of ours."""
+    """They can be imported even if they have the same names as peergrid's own packages."""
     for name in ("helper", "dht", "cli"):
         (Path(setup.script).parent / f"{name}.py").write_text(f"NAME = 'the script''s {name}'\n")
 
@@ -145,7 +145,8 @@ async def test_callers_own_environment(pool: WorkerPool, setup: wire.Setup) -> N
 
         return float(numpy.random.rand())
 
-    # it loads numpy, and a worker gives back what waits behind a task that takes long
+    # Load numpy in a separate run first. The import is slow, and a worker gives back the tasks that
+    # are queued behind a slow task.
     await tasks.run(draw, [0])
     first = dict(await tasks.run(draw, [1, 2], first=1))
     tasks.results.clear()
@@ -158,7 +159,7 @@ async def test_callers_own_environment(pool: WorkerPool, setup: wire.Setup) -> N
 async def test_next_spare_server_leaves_the_machine_to_the_job_that_starts(
     setup: wire.Setup, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is there again after the job, or when that has long begun."""
+    """A new spare fork server starts only after the job has ended, or has run for a while."""
     monkeypatch.setattr(spares, "PAUSE_S", (PATIENCE_S, PATIENCE_S))
     pool = WorkerPool()
     with trio.fail_after(PATIENCE_S):
@@ -178,7 +179,7 @@ async def test_next_spare_server_leaves_the_machine_to_the_job_that_starts(
 async def test_own_library_of_an_environment_wins(
     pool: WorkerPool, setup: wire.Setup, tmp_path: Path
 ) -> None:
-    """cloudpickle comes from the environment where it has one."""
+    """If the job's environment contains cloudpickle, the job uses that copy."""
     import shutil
 
     import cloudpickle

@@ -1,5 +1,6 @@
-"""One adapter file an engine; `ENGINES` names them in the order of the table. Nothing is imported
-before it is asked for.
+"""The adapters of the engines that are compared, with one file for each engine.
+
+`ENGINES` lists them in the order of the results table. An adapter is imported only on request.
 """
 
 from __future__ import annotations
@@ -28,13 +29,17 @@ ENGINES = {
 }
 OURS = ("grid", "grid-3", "grid-files", "embedded")
 RIVALS = ("pool", "loky", "dask", "ray", "parsl", "spark")
-"""General engines that run Python: what we must beat. `bare` and `serial` are what no engine can
-be, DuckDB and polars no rivals but a measure.
+"""The general-purpose engines for Python code, with which the grid competes.
+
+The other entries of `ENGINES` that aren't ours serve only for reference. `bare` and `serial` show
+the speed without any engine's overhead, and DuckDB and polars are specialised for tables.
 """
 
 
 def engine_class(name: str) -> type[Engine]:
-    """The adapter; its engine's package isn't imported yet."""
+    """Return the adapter class of the engine `name`. The engine's own package isn't imported
+    yet.
+    """
     module, _, cls = ENGINES[name].partition(":")
     found: type[Engine] = getattr(
         importlib.import_module(f"benchmarks.rivals.engines.{module}"), cls

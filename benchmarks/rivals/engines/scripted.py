@@ -1,5 +1,7 @@
-"""What our engines share: each row is a script of its own, `work.py`, and what it prints is what it
-found.
+"""The code that the adapters of peergrid's own engines share.
+
+For each row of the results table, the adapter runs the script `work.py` once. The script prints its
+measurements as lines of JSON.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ SCRIPT = Path(work.__file__)
 MODULES = ("blake3", "cloudpickle", "cryptography", "kademlia", "msgspec", "nacl", "trio", "typer")
 PACKAGES = ("peergrid", "trio", "msgspec", "cryptography", "blake3", "cloudpickle")
 STDERR_SHOWN = 1500
-"""Characters of a failed script's last words."""
+"""The number of characters that are shown from the end of a failed script's stderr."""
 FILE_SCRIPT = """
 import grid
 def increment(x): return x + 1
@@ -32,8 +34,9 @@ OnEvent = Callable[[dict[str, Any]], None]
 
 
 class Scripted(Engine):
-    """`command` says how a script is run; the rest is the same under `grid submit` and `python
-    job.py`.
+    """An engine that runs each measurement as a script.
+
+    Subclasses define `command`, which chooses between `grid submit` and `python job.py`.
     """
 
     modules = MODULES
@@ -47,17 +50,20 @@ class Scripted(Engine):
         self.folder.cleanup()
 
     def command(self, options: list[str]) -> tuple[list[str], dict[str, str]]:
-        """Words before the script, and its environment. Options are `grid submit`'s."""
+        """Return the command-line words that precede the script's path, and the environment.
+
+        `options` are options of `grid submit`.
+        """
         raise NotImplementedError
 
     def options(self, measure: str, params: dict[str, Any]) -> list[str]:
-        """What a row's user would type."""
+        """Return the options of `grid submit` that this measurement needs."""
         return ["--with", f"numpy=={version('numpy')}"] if measure == "array" else []
 
     def script(
         self, measure: str, params: dict[str, Any], on_event: OnEvent | None = None
     ) -> work.Values:
-        """Run one measure to its end."""
+        """Run one measurement, and return its values. Raises RuntimeError if the script fails."""
         words, env = self.command(self.options(measure, params))
         given = json.dumps({"workers": self.workers, **params})
         errors = Path(self.folder.name) / "stderr"
@@ -91,7 +97,7 @@ class Scripted(Engine):
         return found
 
     def kill_worker(self, pid: int) -> None:
-        """SIGKILL, from outside: a sandboxed script could not."""
+        """Kill a worker with SIGKILL. The adapter does this because a sandboxed script can't."""
         raise NotImplementedError
 
     def values(self, row: str, measure: str, params: dict[str, Any]) -> work.Values:
@@ -103,7 +109,10 @@ class Scripted(Engine):
         return self.script(measure, params)
 
     def cold(self) -> tuple[list[str], dict[str, str]]:
-        """The command whose first line is a first result."""
+        """Return the command and environment for timing a cold start.
+
+        The command prints its first line as soon as its first task has returned.
+        """
         path = Path(self.folder.name) / "job.py"
         path.write_text(FILE_SCRIPT)
         words, env = self.command([])
@@ -111,7 +120,7 @@ class Scripted(Engine):
 
 
 def wait_until(look: Callable[[], bool], within_s: float, what: str) -> None:
-    """Poll for a state. Raises TimeoutError."""
+    """Poll until `look` returns True. Raises TimeoutError(`what`) after `within_s` seconds."""
     deadline = time.monotonic() + within_s
     while not look():
         if time.monotonic() > deadline:

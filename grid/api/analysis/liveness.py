@@ -172,17 +172,15 @@ def _locals_of(frame: types.FrameType) -> dict[str, Any]:
     """
     found = frame.f_locals
     copy = dict(found)
-    # If the script holds the dictionary through `locals()`, the reference count is higher, and the
-    # dictionary must stay intact.
+    # A higher reference count means that the script holds the dictionary through `locals()`, in
+    # which case the dictionary must stay intact.
     if type(found) is dict and sys.getrefcount(found) <= 3:
         found.clear()
     return copy
 
 
 class _Scope:
-    """The reads, assignments and loops of one module or function, excluding its nested
-    functions.
-    """
+    """The reads, assignments and loops of a module or function, without nested functions."""
 
     def __init__(self, node: ast.AST) -> None:
         self.name = (

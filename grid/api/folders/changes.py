@@ -436,7 +436,9 @@ class Arrivals:
         """Apply the changes of the task at position `key`.
 
         With `keep_links`, an existing link to a folder is not replaced by a folder that the task
-        has created. This protects links in the user's own folder, which the task has never seen.
+        has created. This protects links in the user's own folder, because the task did not know
+        that they exist.
+
         Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
         try:

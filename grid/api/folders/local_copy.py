@@ -63,7 +63,9 @@ class LocalCopy:
         self.arrivals = changes.Arrivals(self.root)
 
     def poll(self) -> None:
-        """Read the kernel's pending events into `since_call` and, in a worker, `since_task`."""
+        """Read the kernel's pending events into `since_call`, and in a worker into `since_task`
+        too.
+        """
         events = self.watch.take()
         _add(self.since_call, events)
         if self._worker:

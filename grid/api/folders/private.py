@@ -100,8 +100,8 @@ class Version(NamedTuple):
     """The CRC-32 of the contents, or -1 if the file is too large to send or can't be read."""
     mode: int = 0
     time_ns: int = -1
-    """The modification time, or -1 if it fell in the current clock tick. In that case the file
-    could change again without getting a new time.
+    """The modification time, or -1 if the file was modified during the clock tick in which the
+    worker examined it. Such a file could change again without getting a new time.
     """
     changed_ns: int = 0
     """The modification time, even if `time_ns` is -1."""
@@ -196,7 +196,7 @@ class Journal:
         self._reported: dict[str, Version] = {}
         """The latest version of each path that this worker has included in a result."""
         self._opened: set[str] = set()
-        """The paths that this worker's earlier tasks held. They may still be open."""
+        """The paths that this worker's earlier tasks held. The files may still be open."""
         self._held: set[str] = set()
         self._used: set[str] = set()
         self._removed: set[str] = set()
@@ -286,7 +286,8 @@ class Journal:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Change]:
-        # A subprocess may have removed a held path, which the Python hooks can't see.
+        # The Python hooks can't see a removal by a subprocess, so every held path that had a file
+        # system event is checked too.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [
             Change(self._private.name(path), LEFTOVER)
@@ -323,7 +324,9 @@ class Journal:
         return False
 
     def _catch_up(self) -> None:
-        """Read the new lines of the journal, and subtract their costs from the allowances."""
+        """Read the journal's new lines, and subtract the bytes that they report as sent from the
+        sandbox's allowances.
+        """
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
         self._read += len(data)
         for line in data.splitlines():
@@ -333,9 +336,7 @@ class Journal:
             self._repeat_bytes -= repeated_bytes
 
     def _report(self, path: str) -> Iterator[Change]:
-        """Yield the change for `path` and record it in the journal, unless nothing needs
-        reporting.
-        """
+        """Yield the change for `path`, if there is one to report, and record it in the journal."""
         old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
         is_known = (new == reported and path not in self._held) or (

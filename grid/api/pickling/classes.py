@@ -131,9 +131,9 @@ def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any
 def settle_class(class_: type, state: Any) -> None:
     """Set the attributes of a class from its pickled state, even if the class was loaded before.
 
-    A class is left unchanged if this process defined it. It is also left unchanged if the state is
-    only a second copy, which comes with the script's remaining globals when they are loaded later
-    (see `main_module.keeps`).
+    A class is left unchanged if this process defined it. It is also left unchanged if `state`
+    merely repeats a state that was loaded earlier. That happens when a worker later loads the rest
+    of the script's global variables (see `main_module.keeps`).
     """
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)

@@ -60,9 +60,7 @@ def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int
 
 
 class Comparer:
-    """Answers `Compare` messages in a background thread, because unpickling can take a long
-    time.
-    """
+    """Answers `Compare` messages in a background thread, because unpickling can be slow."""
 
     def __init__(self, send: Callable[[wire.Message], None]) -> None:
         self._send = send
@@ -113,7 +111,8 @@ def _load(
         try:
             loaded.append((load(bytes(data)), loading.states))
         except Exception:
-            # A user's `__setstate__` may raise anything, or a module may be missing.
+            # Every exception is caught, because a user's `__setstate__` may raise anything, and a
+            # module may be missing.
             return None
         finally:
             loading.states = None

@@ -232,9 +232,7 @@ def reduce_exception(error: BaseException, dumps: Callable[[Any], bytes]) -> Any
 
 
 def _has_own_pickling(kind: type[BaseException]) -> bool:
-    """Return True if an exception class has its own pickling method or is registered with
-    copyreg.
-    """
+    """Return True if an exception class has its own pickling method or a copyreg entry."""
     methods = [name for base in kind.__mro__ if base.__flags__ & _HEAP_TYPE for name in vars(base)]
     return kind in copyreg.dispatch_table or "__reduce__" in methods or "__reduce_ex__" in methods
 
@@ -243,8 +241,8 @@ def _members(error: BaseException, part: Callable[[Any], Any]) -> dict[tuple[int
     """Return the attributes that an exception stores outside its `__dict__`, such as slots.
 
     Each key holds the index of the defining class in the `__mro__`, and the attribute's name. The
-    `obj` of an AttributeError is never sent, since only its `repr` and `dir` are needed for the
-    message.
+    `obj` of an AttributeError is never sent, because the error message needs only that object's
+    `repr` and `dir`.
     """
     found = {}
     for depth, base in enumerate(type(error).__mro__):

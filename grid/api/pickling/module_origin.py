@@ -23,9 +23,7 @@ _LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 
 def is_installed(path: str) -> bool:
-    """Return True if the file at `path` belongs to an installed package or to the standard
-    library.
-    """
+    """Return True if `path` belongs to an installed package or to the standard library."""
     return path.startswith(_LIBRARY) or any(part in path for part in _PACKAGES)
 
 
@@ -52,9 +50,7 @@ def is_own(path: Any) -> bool:
 
 @functools.lru_cache(256)
 def _installed_in(folder: str) -> frozenset[str]:
-    """Return the names of the files and folders that `pip install --target` has put into
-    `folder`.
-    """
+    """Return the names of the entries that `pip install --target` has put into `folder`."""
     names: set[str] = set()
     try:
         for name in os.listdir(folder):

@@ -151,9 +151,7 @@ class ExtentReader(io.RawIOBase):
 
 
 def is_at_hand(extent: Extent) -> bool:
-    """Return whether the extent's whole source is on this machine, so that no download is
-    needed.
-    """
+    """Return whether the extent's whole source is on this machine already."""
     file, whole = _open(extent._replace(length=1))
     file.close()
     return whole
@@ -175,7 +173,8 @@ def _open(extent: Extent) -> tuple[io.FileIO, bool]:
 def _fetch(extent: Extent, into: str = "") -> str:
     """Fetch an extent, and return the path of a file that contains it.
 
-    If the path is `into`, the file holds only the extent. Otherwise it holds the whole source.
+    If the returned path equals `into`, the file holds only the extent. Otherwise it holds the whole
+    source.
     """
     source, size, offset, length, holders = extent
     if not isinstance(source, str):
@@ -218,7 +217,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     temporary = current().requests.spool_path()
     if len(blobs) == 1:
-        # Ask every time, so that the peer can detect that a task has modified the blob's file.
+        # Ask the peer every time, because that lets it detect whether a task has modified the
+        # blob's file.
         source = _fetch(extents[0])
         if not (os.path.exists(path) and os.path.samefile(path, source)):
             _link(source, temporary)

@@ -64,8 +64,8 @@ def staging_path() -> str:
 
 
 def _job() -> Session | None:
-    """Return this process's session (its connection to the grid) if it leads to a daemon, or else
-    None.
+    """Return this process's session (its connection to the grid), or None if the process has no
+    session that is connected to a daemon.
 
     The session's module is taken from `sys.modules` instead of being imported, so that commands
     don't have to load it.

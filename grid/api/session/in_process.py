@@ -293,7 +293,8 @@ class InProcessMap:
         errors = []
         try:
             errors += [value for value in self._values if isinstance(value, BaseException)]
-        # The calls' errors are yielded as results, so this error comes from the input.
+        # The calls' errors are yielded as results, so this error was raised by the iterator of the
+        # map's arguments.
         except Exception as error:
             errors.append(error)
         if errors:

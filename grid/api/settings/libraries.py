@@ -146,6 +146,6 @@ PRIVATE_SETTERS: Final = {"matplotlib": "matplotlib's options", "pandas": "panda
 """The libraries whose changes we detect by patching private functions, each with its key in
 `LIBRARIES`.
 
-Another version of the library may lack those functions, so these settings are also read whenever a
-function is sent to the workers.
+Another version of the library may lack those functions, and a change would then go unnoticed. These
+settings are therefore also read whenever a function is sent to the workers.
 """

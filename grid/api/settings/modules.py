@@ -61,7 +61,7 @@ _CONSTANTS_OF = frozenset(
 )
 """The modules whose objects are immutable or are pickled by name, and so need no comparison."""
 Changes = dict[tuple[str, str], Any]
-"""New values by owner and attribute name. The owner is a module's name or "module:Class"."""
+"""The new values, by (owner, attribute name). The owner is a module's name or "module:Class"."""
 
 
 class _Missing:
@@ -320,8 +320,8 @@ class Modules:
 MODULES = Modules()
 
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
-"""The modules that the grid needs and whose functions scripts often replace, as in `time.time =
-lambda: 0`.
+"""The modules that the grid needs, and whose functions scripts often replace. An example is
+`time.time = lambda: 0`.
 """
 
 

@@ -1,4 +1,4 @@
-"""Sends tasks the library options that affect their results, such as PyTorch's default dtype.
+"""Passes on to tasks the library options that affect results, such as PyTorch's default dtype.
 
 Each such option is called a switch. `process.py` treats all switches together as one setting, which
 a caller sends with its functions and a worker applies.

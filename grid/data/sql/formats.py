@@ -243,9 +243,7 @@ def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
 
 
 def _shown(text: str | None) -> str:
-    """Return a cell's text with control characters escaped, so that data can't control a
-    terminal.
-    """
+    """Return a cell's text with control characters escaped, so that it is safe to print."""
     return "NULL" if text is None else text if text.isprintable() else repr(text)[1:-1]
 
 

@@ -80,7 +80,7 @@ def shared(file: grid.File) -> grid.File:
 
 @functools.lru_cache(COPIES_KNOWN_MAX)
 def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
-    """Upload a file. `job` and `version` only serve as parts of the cache's key."""
+    """Upload a file. `job` and `version` are unused here, but are part of the cache's key."""
     return grid.store(path)
 
 

@@ -36,7 +36,9 @@ if TYPE_CHECKING:
 QUIET_S: Final = 1.0
 """After this long without output or progress, the follower asks why the job is waiting."""
 QUIET_SHARE: Final = 0.1
-"""The pause before the follower asks again, as a fraction of the time without activity so far."""
+"""The pause before the follower asks again why the job is waiting. It is given as a fraction of the
+time for which the job has been quiet.
+"""
 EXPLAIN_S: Final = 2.0
 UNKNOWN: Final = "?"
 """The branch name that the first poll sends. No branch has this name, so the answering peer always
@@ -89,9 +91,7 @@ class Follower:
         self._waiting = False
 
     async def now(self) -> dict[str, Any]:
-        """Send the output that exists so far without waiting for more, and return the last
-        answer.
-        """
+        """Send the output that exists so far, without waiting, and return the last answer."""
         answer: dict[str, Any]
         while True:
             answer, body = await self._queries.ask(
@@ -118,7 +118,8 @@ class Follower:
                 return last
             moved = await self._leader_changed(last)
             at = await self._forward_output(last, body)
-            # The new leader numbers its prints from 0, so they are requested again from there.
+            # The new leader numbers its prints from 0, so the next poll must ask for them from
+            # position 0.
             if moved and self._print >= 0:
                 self._print = 0
                 continue

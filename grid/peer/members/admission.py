@@ -199,8 +199,8 @@ class Admission:
         """Return the grant of the invite that the user wants to withdraw. Raises ControlError.
 
         `prefix` is the start of the invite's id. `key` and `terms` are empty unless the user has
-        given the invite itself. With them, an admin can also find an invite that another machine
-        made.
+        given the invite's whole text. If they are set, an admin can also find an invite that
+        another machine made.
         """
         found = [
             grant
@@ -273,9 +273,7 @@ class Admission:
             ) from None
 
     async def _look_up(self, invite: bytes, terms: bytes) -> Grant | None:
-        """Search the DHT for an invite's grant, within the rate limit. Return None if it isn't
-        found.
-        """
+        """Search the DHT for an invite's grant, within the rate limit. Return it, or None."""
         wait_s = self._lookup_limiter.wait_s(None, trio.current_time())
         self._lookup_limiter.take(None, trio.current_time())
         self._lookups += 1
@@ -301,7 +299,7 @@ class Admission:
         if claim.key in member.amendments.revoked:
             raise RemoteError(
                 "refused",
-                "this machine's key was revoked: add --new-identity to join with another one",
+                "this machine's key was revoked: add --new-identity to join with a new key",
             )
         check_grant(member.grid, grant, now_s, member.amendments)
         uses = roster.uses(grant.key, grant.terms)

@@ -3,10 +3,10 @@
 The roster is the set of signed statements that admit, extend and revoke the grid's members. A peer
 sends the digest (a hash) of its roster when a connection opens, and whenever the roster changes. A
 receiver whose digest differs then pulls the statements that it lacks: it sends the names (hashes)
-of the statements that it has, and gets the others a page at a time.
+of the statements that it has, and gets the missing statements in batches, called pages.
 
-A separate task pulls from each peer, so a slow or hostile peer can't delay the statements of
-the others. A statement that is signed here is written to disk before other peers are notified of
+Each peer is pulled from in a separate task, so a slow or hostile peer can't delay the pulls from
+other peers. A statement that this peer signs is written to disk before other peers are notified of
 it.
 """
 
@@ -45,11 +45,11 @@ REFUSED_MAX: Final = 8_192
 NAMES_MAX: Final = 56_000
 """The number of statement names in one request, which is as many as fit into a message."""
 CATCH_UP_S: Final = 1.0
-"""The time limit for `catch_up`, which runs before this peer admits or revokes a member, for
-example. It is short because a user is waiting.
+"""The time limit for `catch_up`, which runs before actions such as admitting or revoking a member.
+The limit is short because a user is waiting.
 """
 SPREAD_S: Final = 3.0
-"""The time that connected peers have to confirm a new statement. A user is waiting meanwhile."""
+"""The time allowed for connected peers to confirm a new statement. A user is waiting meanwhile."""
 log = logging.getLogger(__name__)
 
 
@@ -102,7 +102,8 @@ class RosterSync:
     def _commit(self) -> None:
         try:
             write_file(self.path, self.roster.dump())
-        # A full disk must not keep a revocation from taking effect.
+        # The change is announced even if saving fails, because a full disk must not keep a
+        # revocation from taking effect.
         finally:
             self.changed()
             for peer in self.mesh.connected():

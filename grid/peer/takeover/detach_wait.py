@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from grid.storage.job_output import JobOutput
 
 DURABLE_S: Final = 600.0
-"""The time that the files have to reach a majority of the replicas before `grid submit -d`
-warns.
+"""The time allowed for copying the files to a majority of the replicas. After that time, `grid
+submit -d` prints a warning.
 """
 REPORT_EVERY_S: Final = 1.0
 """The interval between two progress reports."""

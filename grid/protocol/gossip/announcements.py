@@ -43,8 +43,9 @@ def _signed(announcement: Announcement) -> bytes:
         (
             job_id(announcement.spec.payload),
             announcement.spec.signature,
-            # The submitter's certificate chain is signed too. Otherwise any member that may invite
-            # could substitute a chain of its own, and then end the job by revoking that chain.
+            # The submitter's certificate chain is signed too. Otherwise any member that is allowed
+            # to invite could issue a chain for the submitter and put it into the announcement. That
+            # member could then end the job by revoking the substituted chain.
             announcement.spec.chain,
             announcement.epoch,
             announcement.leader,
@@ -100,7 +101,7 @@ def check_announcement(
         verify(spec.submitter, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)
         return
     if announcement.epoch < 1 or not announcement.proof.voters:
-        raise FencedError(f"nobody was elected to epoch {announcement.epoch}")
+        raise FencedError(f"no leader was elected for epoch {announcement.epoch}")
     if not announcement.key or peer_id(announcement.key) != announcement.leader:
         raise RefusedError("the announcement is not signed with its leader's key")
     verify(announcement.key, ANNOUNCEMENT_DOMAIN, _signed(announcement), announcement.signature)

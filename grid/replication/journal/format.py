@@ -49,7 +49,7 @@ _END: Final = b"\xa5"
 
 A sector may contain just one byte of a frame: the first or last byte of the frame or of its header.
 If a flipped bit turned that byte into zero, the damage would look like a torn write. Each of these
-bytes therefore has at least two bits set.
+bytes therefore has at least two bits set, so that one flip can't make it zero.
 """
 CHAIN_BYTES: Final = 16
 HEAD_BYTES: Final = _FIELDS.size + _CHECK.size + len(_MAGIC)

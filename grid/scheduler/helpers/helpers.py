@@ -9,8 +9,8 @@ the text that its tasks print. The daemon passes all these messages to the job's
   name the current epoch. A signed message counts only if its sender signed it.
 - A heartbeat *claims* (lists) all tasks that the helper holds. The leader replies with those that
   are not needed any more. Tasks that no helper claims run again (`grid.scheduler.tasks.claims`).
-- Results, failures, claims, prints and calls count only for tasks that their sender was granted
-  (`grid.scheduler.tasks.granted`).
+- Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
+  count only for tasks that their sender was granted (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
   also sends the peer a `Poke` when new tasks arrive.
 """
@@ -195,7 +195,7 @@ class Helpers:
         self._declarations.clear()
 
     def _is_barred(self, peer: PeerId) -> bool:
-        """Return True if the peer is quarantined. It then gets no tasks, and its messages are
+        """Return True if the peer is quarantined, so it gets no tasks and its messages are
         refused.
         """
         return self.scheduler.gate.has_caught(peer) or self._policy.is_barred(peer)
@@ -216,8 +216,9 @@ class Helpers:
             return Nothing()
         if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            # If the peer has asked for tasks before, its wrong result was found in this very job.
-            # The user has then been notified already.
+            # Requests from quarantined peers are not recorded in `asked`. A peer that is listed
+            # there was therefore quarantined during this job, and the user was notified at that
+            # time.
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
@@ -444,8 +445,10 @@ class Helpers:
         return self._placement.holders(blob)
 
     def discard(self, blobs: Mapping[bytes, Sequence[PeerId]]) -> None:
-        """Tell peers to delete blobs: the peers listed with each blob, and all its other known
-        holders.
+        """Tell peers to delete blobs.
+
+        For each blob, the request goes to the peers that `blobs` lists for it, and to all other
+        peers that are known to have it.
         """
         by_peer: dict[PeerId, list[bytes]] = {}
         for blob, peers in blobs.items():

@@ -73,8 +73,8 @@ class Placement:
     def holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers that are reported to have the blob.
 
-        Asking a disconnected peer may take a whole timeout, so such peers are returned only if no
-        other peer, including this one, has the blob.
+        Asking a disconnected peer may take a whole timeout. Disconnected peers are therefore
+        returned only if neither this peer nor any connected peer has the blob.
         """
         said = self._holders.get(blob, [])
         left = [peer for peer in said if peer not in self._lost]

@@ -1,7 +1,7 @@
 """Holds a peer's results back until spot checks of that peer have passed, in a job with `--verify`.
 
 A result is checked by running its task again on another machine. Once a peer has earned trust, only
-a sample of its results is checked, so a lying peer is caught only some results after its first lie.
+a sample of its results is checked, so a lying peer may send several results before it is caught.
 A result that is still held at that point can be computed again, but a result that the script has
 seen can't be taken back. Each result therefore waits for the checks of all results that the same
 peer sent earlier or in the same batch. For a short time, it also waits for the checks of the peer's
@@ -46,7 +46,9 @@ class Ballot:
     asked: list[PeerId] = field(default_factory=list)
     """The peers that were asked to run the task and have not answered yet."""
     checker: PeerId | None = None
-    """The peer that was asked last. Another peer is asked after `deadline_s`."""
+    """The peer that was last asked to run the task. If it hasn't answered by `deadline_s`, another
+    peer is asked.
+    """
     deadline_s: float = -math.inf
     held: bool = False
     """True while the ballot is in an `Escrow`."""

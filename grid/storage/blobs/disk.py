@@ -40,9 +40,7 @@ FILE_MODE = 0o444
 """The permissions of a stored blob. It is read-only because users' processes map it into memory."""
 READ_BYTES = 1 << 20
 WRITE_BYTES_MAX = 64 << 20
-"""The largest number of bytes passed to one write call. Linux itself writes at most 2 GiB per
-call.
-"""
+"""The most bytes that are passed to one write call. Linux writes at most 2 GiB per call."""
 
 
 BLOCK_BYTES = 4096

@@ -32,7 +32,9 @@ from typing import Any
 
 
 class FolderFinder:
-    """An import finder for specific top-level packages, which ignores the rest of their folders."""
+    """An import finder for specific top-level packages. Other packages that lie in the same folders
+    are not made importable.
+    """
 
     def __init__(self, folders: dict[str, str]) -> None:
         self._folders = folders
@@ -97,7 +99,9 @@ class Spawning:
 
 
 OWN_OPTIONS = ("-S", "-s", "-P")
-"""The options of this interpreter that would keep a new one from finding its installed packages."""
+"""The options of this interpreter that must not be passed to a new interpreter, because they would
+keep it from finding its installed packages.
+"""
 
 
 def _drop_options(module: Any) -> None:

@@ -96,9 +96,7 @@ class Prints:
             patches.observe(name, before=lambda _: self._starting())
 
     def install(self) -> None:
-        """Replace `sys.stdout` and `sys.stderr` with capturing streams, unless that is already
-        done.
-        """
+        """Replace `sys.stdout` and `sys.stderr` with capturing streams, unless already done."""
         if not self.installed:
             sys.stdout = sys.__stdout__ = self._out = self._stream(1)  # type: ignore[misc]
             sys.stderr = sys.__stderr__ = self._err = self._stream(2)  # type: ignore[misc]
@@ -198,8 +196,8 @@ class Prints:
         """Send copies of pending output. The worker's background thread calls this regularly.
 
         If the daemon keeps no log of the job, output on stdout is copied only if it was already
-        pending at the previous call. The output of short tasks is therefore never copied. It needs
-        no copy, because it soon arrives with the tasks' results.
+        pending at the previous call. The output of short tasks is therefore never copied. That
+        output needs no live copy, because it soon reaches the script with the tasks' results.
         """
         with self._lock:
             size, before = self.size, self._seen

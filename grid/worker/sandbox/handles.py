@@ -86,8 +86,8 @@ class Handles:
         """The kernel memory for pipes, sockets and the handles themselves.
 
         The kernel charges a Unix socket's queued data to the sending socket. If that socket has
-        been closed, its charge can't be seen. The receivers' unread bytes are therefore counted
-        instead of the charges, if the unread bytes are the larger total.
+        been closed, its charge can't be seen. We therefore add up both the senders' charges and the
+        receivers' unread bytes, and count the larger total.
         """
         return self._kernel_bytes + max(self._charged_bytes, self._unread_bytes)
 
@@ -97,9 +97,7 @@ class Handles:
         return not self.missed and not self.mapped_bytes
 
     def add(self, pid: int, thread: int) -> None:
-        """Count the handles of process `pid`. `thread` is one of its threads that is still
-        alive.
-        """
+        """Count the handles of process `pid`. `thread` is the id of one of its live threads."""
         try:
             self._check_time()
             with suppress(OSError), os.scandir(f"/proc/{thread}/fdinfo") as entries:
@@ -128,7 +126,7 @@ class Handles:
             self._open_file(fd, NESTING_MAX)
 
     def _note(self, status: os.stat_result) -> bool:
-        """Count a file, and return True, unless it has been counted before."""
+        """Count a file and return True. If the file has been counted before, only return False."""
         if (status.st_dev, status.st_ino) in self._seen:
             return False
         self._seen.add((status.st_dev, status.st_ino))

@@ -68,7 +68,7 @@ class Sandbox:
         """Collect the paths that every sandbox shows. `bwrap` is the path of bubblewrap.
 
         The folders in `hidden` stay invisible even if they lie inside a visible folder. `shares`
-        are the values of the `--share` option: absolute paths, followed by ":rw" if they are
+        are the values of the `--share` option. Each is an absolute path, followed by ":rw" if it is
         writable.
         """
         self._bwrap = bwrap

@@ -115,9 +115,9 @@ class Granter:
         """Return a grant for the thief and the ranges in it, or None if there is nothing to give.
 
         Shares are measured in estimated run time, counting only tasks that the thief can run.
-        `thieves` is the number of peers that are looking for work, and the thief's share is 1 / (1
-        + thieves) of the queue. A smaller share than one task for each of the thief's slots is
-        raised to that amount, but no share exceeds half of the queue.
+        `thieves` is the number of peers that are looking for work. The thief's share of the queue
+        is 1/(1+thieves). The share is raised if needed, so that the thief gets one task for each of
+        its slots (cores), but it never exceeds half of the queue.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
@@ -254,10 +254,9 @@ class Granter:
         return joined(kept), []
 
     def _boundary(self, stage: int, index: int) -> int:
-        """Move a split point back to the start of its segment, if it is in the segment's first
-        half.
+        """Move a split point back to the start of its segment, if it lies in the first half.
 
-        Splitting at that point saves both peers from holding the same segment.
+        If the split is at a segment's start, only one of the two peers has to hold that segment.
         """
         segment = self._runner.store.stages[stage].segments.at(index)
         if segment is None or index - segment.first > segment.count // 2:

@@ -1,4 +1,4 @@
-"""Cutting a map where it was cut before."""
+"""Tests that a restarted script splits a map's arguments into the same segments (batches)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def segment(items: list[Any]) -> bytes:
 
 
 def pausing(items: list[Any], pauses: dict[int, threading.Event]) -> Iterator[Any]:
-    """The items; before those at `pauses` it waits."""
+    """Yield the items, and wait for the event in `pauses` before each item that has one."""
     for index, item in enumerate(items):
         if index in pauses:
             assert pauses[index].wait(PATIENCE_S)

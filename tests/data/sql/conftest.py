@@ -1,5 +1,5 @@
-"""Queries whose tasks run in the test's own process, each stage cut into several however small it
-is.
+"""Runs queries' tasks in the test's own process, and splits even small stages into several
+tasks.
 """
 
 from __future__ import annotations

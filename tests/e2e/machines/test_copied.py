@@ -1,4 +1,4 @@
-"""A machine whose disk was copied from another one: two with one identity."""
+"""Tests two machines that have the same identity, because one's disk was copied from the other."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Section 3.4 (and 9.6, 4.2.3): the sentences that state a rule of elections, each with its
-test.
+"""Tests the rules for elections in Ongaro's dissertation on Raft (sections 3.4, 4.2.3 and 9.6).
+
+Most docstrings quote the rule that is tested, with its section number.
 """
 
 from __future__ import annotations
@@ -244,9 +245,7 @@ def test_pre_candidate_keeps_its_term() -> None:
 
 
 def test_pre_vote_is_no_vote() -> None:
-    """Granting it changes neither term nor vote, nor the voter's election timer; so several may be
-    granted.
-    """
+    """A pre-vote changes neither the voter's term, vote nor timer, so it may grant several."""
     cluster = lone([1], 1)
     due_s = cluster[1].election_due_s
     effects = cluster.receive(1, 2, RequestVote(2, 1, 1, pre=True)) + cluster.receive(
@@ -270,7 +269,7 @@ def test_vote_only_for_a_log_at_least_as_up_to_date(
 ) -> None:
     """ "the voter denies its vote if its own log is more up-to-date than that of the candidate":
     "the log with the later term is more up-to-date"; of the same term "whichever log is longer"
-    (3.6.1). The voter's ends with 3/2.
+    (3.6.1). The voter's log ends at index 3, in term 2.
     """
     cluster = lone([1, 1, 2], 2)
     effects = cluster.receive(1, 2, RequestVote(9, last_index, last_term, pre))
@@ -352,7 +351,7 @@ def test_learner_never_stands() -> None:
 
 
 def test_appointed_leader_leads_term_1_and_never_again_without_election() -> None:
-    """The founding is the election of term 1; who restarts is elected like others."""
+    """Founding the group counts as winning term 1. After a restart, the founder must be elected."""
     cluster = Cluster().found(3)
     assert cluster[1].role is Role.LEADER
     assert all(cluster.disk(n).hard.vote == node(1) for n in (1, 2, 3))

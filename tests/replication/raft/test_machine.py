@@ -1,6 +1,7 @@
-"""Hypothesis steers a group: it chooses what is delivered, lost, repeated, who dies where, who is
-cut off, and shrinks what goes wrong to a few steps. Everything is checked after each step, and in
-the end the group must make progress.
+"""Lets Hypothesis steer a Raft group, and shrink any failure to a few steps.
+
+Hypothesis chooses which messages are delivered, lost or repeated, and which members crash or are
+cut off. All invariants are checked after each step, and at the end the group must make progress.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ MEMBERS = st.integers(0, 7)
 
 
 class Group(RuleBasedStateMachine):
-    """A World without chance of its own: the rules are the chance."""
+    """A `World` without random faults of its own. Hypothesis's rules choose the faults."""
 
     @initialize(voters=st.integers(1, 5), seed=st.integers(0, 3))
     def found(self, voters: int, seed: int) -> None:
@@ -65,7 +66,7 @@ class Group(RuleBasedStateMachine):
 
     @rule(n=MEMBERS)
     def time_out(self, n: int) -> None:
-        """Its clock runs ahead: it stands now, or sends heartbeats now."""
+        """Advance a member's clock, so that it starts an election or sends heartbeats."""
         member = self.member(n)
         if member.raft is not None and member.wake_s < self.world.now_s + 10:
             self.world.now_s = max(self.world.now_s, member.wake_s)

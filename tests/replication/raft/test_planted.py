@@ -1,4 +1,4 @@
-"""Each planted bug is caught by the checkers within 200 seeds: they bite."""
+"""Tests that the safety checks catch each deliberately planted bug within 200 random seeds."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""Sections 3.3, 3.5, 3.7 and 10.2: the rules of terms and of log replication, each with its
-test.
+"""Tests the rules for terms and log replication in Ongaro's dissertation on Raft.
+
+Most docstrings quote the rule that is tested, from section 3.3, 3.5, 3.7 or 10.2.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ from tests.replication.raft.world import node
 
 
 def led(voters: int = 3, learners: int = 0, check: bool = True) -> Cluster:
-    """A group that n1 leads, at rest. check=False: where the test makes up answers that no disk
-    stands for.
+    """Return an idle group that n1 leads.
+
+    Pass `check=False` if the test invents replies that don't match any member's disk.
     """
     cluster = Cluster(check=check).found(voters, learners=learners)
     cluster.stabilize()
@@ -83,7 +85,7 @@ def test_stale_requests_are_rejected() -> None:
 
 
 def test_two_leaders_of_one_term_are_noticed() -> None:
-    """Election Safety broken by somebody: this member must not go on."""
+    """A member that sees a violation of Raft's Election Safety property must stop."""
     cluster = led()
     with pytest.raises(InvariantError, match="leads term 1 too"):
         cluster[1].handle(fx.Receive(node(2), node(1), AppendEntries(1, 1, 1, 1)), 0.0)
@@ -252,8 +254,8 @@ def test_next_index_begins_after_the_last_entry() -> None:
 
 
 def test_follower_is_brought_into_line_in_few_steps() -> None:
-    """A follower 2,000 entries of other terms off costs two refusals, not 2,000 (the hint of 3.5,
-    both ways).
+    """Repairing 2,000 conflicting entries takes two refusals, thanks to the hints of section
+    3.5.
     """
     cluster = Cluster()
     config = config_of(node(n) for n in (1, 2, 3))

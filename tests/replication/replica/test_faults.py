@@ -1,5 +1,6 @@
-"""Processes die at each named point of the ledger, lose power, lose mail: nothing acknowledged is
-lost, nobody votes twice.
+"""Tests that no acknowledged event is lost and that no replica votes twice.
+
+The faults are crashes at each named step of writing the log, power cuts and lost messages.
 """
 
 from __future__ import annotations
@@ -23,9 +24,7 @@ POINTS = [f"before {point}" for point in Point] + [
 
 
 class Story:
-    """What happens to a job while somebody dies: events are said until they are acknowledged,
-    whoever leads.
-    """
+    """A job's life while peers crash. Each event is proposed until some leader acknowledges it."""
 
     def __init__(self, world: World, power: bool) -> None:
         self.world = world
@@ -35,7 +34,7 @@ class Story:
         self.reviving: list[Host] = []
 
     async def revive(self) -> None:
-        """Whoever died starts again a second later."""
+        """Restart each crashed host after one second."""
         while True:
             await trio.sleep(0.1)
             while self.world.killed:
@@ -49,12 +48,12 @@ class Story:
                 await self.world.start(host.number)
 
     async def start(self, host: Host) -> None:
-        """Unless it runs, or will be revived."""
+        """Start `host`, unless it is running or `revive` is about to restart it."""
         if not host.up and host not in self.world.killed and host not in self.reviving:
             await self.world.start(host.number)
 
     async def found(self) -> None:
-        """Until a founding returns; one that was cut short may or may not go on."""
+        """Create jobs until one attempt succeeds. An interrupted attempt's job may still exist."""
         for number in range(10):
             await self.world.until(lambda: self.world[1].up)
             spec, signed = self.world.spec(b"%d" % number)
@@ -70,7 +69,7 @@ class Story:
         raise AssertionError("no founding ever returns")
 
     async def say(self, data: bytes) -> None:
-        """Return when it is acknowledged."""
+        """Propose `data` as the job's output, and return when it is committed."""
         at = sum(map(len, self.said))
         while True:
             _, replica = await self.world.led(self.job, 60)
@@ -85,9 +84,7 @@ class Story:
         self.said.append(data)
 
     async def tell(self) -> None:
-        """Elections, a resignation, a member so far behind that it needs a snapshot, a new
-        member.
-        """
+        """Go through elections, a resignation, a catch-up by snapshot, and adding a member."""
         world = self.world
         await self.found()
         for number in range(3):
@@ -100,7 +97,8 @@ class Story:
         for _ in range(20):
             _, replica = await world.led(self.job, 60)
             replica.raft.log.trail_bytes_max = 0
-            replica.raft.snapshot_chunk_bytes = 256 << 10  # several to a snapshot
+            # With this size, a snapshot takes several chunks.
+            replica.raft.snapshot_chunk_bytes = 256 << 10
             await self.say(big)
         await self.start(behind)
         await trio.sleep(1)
@@ -114,7 +112,9 @@ class Story:
         await self.say(b"c")
 
     def check(self) -> None:
-        """In the end all know all that was acknowledged, and each epoch had one leader."""
+        """Check that all replicas have every acknowledged event, and that each epoch had one
+        leader.
+        """
         leaders: dict[tuple[bytes, int], Host] = {}
         for host in self.world.hosts:
             for said in host.said:
