@@ -1,8 +1,10 @@
-"""grid:// on real peers of this machine: Parquet files are put, listed, read by five libraries,
-renamed under a reader, corrupted, and two of their three holders are killed. Ends with status 1 if
-anything is wrong.
+"""Benchmarks the grid:// file system with real peers (grid daemons) on this machine.
 
-The default takes about 50 GB of disk. `--peers 3` leaves a single survivor.
+The benchmark stores Parquet files, lists them, and reads them with five libraries. It then renames
+a file while it is being read, corrupts stored copies, and kills two of the three peers that hold a
+file. It exits with status 1 if any check fails.
+
+The default settings need about 50 GB of disk. With `--peers 3`, only one peer survives.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ GRID = [sys.executable, "-m", "cli"]
 REPAIR_S = 120
 CHUNK_BYTES = 1 << 20
 FRAME_FILES = 100
-"""That pandas reads into one frame: all would not fit in memory."""
+"""The number of files that pandas reads into one frame. All of them would not fit in memory."""
 
 
 def require(holds: object, what: str) -> None:
@@ -51,7 +53,7 @@ def timed(what: str, size: int = 0) -> Iterator[None]:
 
 
 def repaired(holds: Callable[[], object], what: str) -> None:
-    """Wait for a repair, also for one that is late: its time is worth knowing."""
+    """Wait until `holds()` is true. A late repair is awaited too, so that its time is reported."""
     deadline_s = time.monotonic() + 3 * REPAIR_S
     with timed(what):
         while not holds():
@@ -66,8 +68,9 @@ def grid(*words: str) -> Any:
 
 
 def make(folder: Path, files: int, size: int) -> tuple[dict[str, str], int]:
-    """Write files, one in a thousand a hundred times as large as the others. Return their hashes
-    and the sum of column x.
+    """Write the test files, and return their hashes and the sum of their column x.
+
+    One file in a thousand is a hundred times as large as the others.
     """
     import numpy as np
     import pyarrow as pa
@@ -88,7 +91,7 @@ def make(folder: Path, files: int, size: int) -> tuple[dict[str, str], int]:
 
 
 def readers() -> dict[str, Callable[[], Any]]:
-    """Each sums column x over all files."""
+    """Return a function for each library that sums column x over all files."""
     import dask.dataframe as dd
     import duckdb
     import fsspec
@@ -121,7 +124,8 @@ def verify(hashes: dict[str, str]) -> None:
 
     with ThreadPoolExecutor(4) as pool:
         require(
-            dict(pool.map(digest, fs.ls("data"))) == hashes, "other files or bytes than were put"
+            dict(pool.map(digest, fs.ls("data"))) == hashes,
+            "the files differ from those that were put",
         )
 
 
@@ -143,8 +147,9 @@ def rename_under_a_reader(times: int) -> None:
 
 
 def corrupt(homes: list[Path], hashes: set[str]) -> list[Path]:
-    """Overwrite bytes in one chunk of a hundred on all peers, keeping the times; but never all
-    three copies of a chunk.
+    """Damage one in a hundred of all stored chunks, without changing the files' times.
+
+    At most two of the three copies of a chunk are damaged.
     """
     copies = [
         path
@@ -166,12 +171,10 @@ def corrupt(homes: list[Path], hashes: set[str]) -> list[Path]:
 
 
 def whole(damaged: list[Path]) -> bool:
-    """Return whether these copies are right again or gone, and each file has as many as it
-    should.
-    """
+    """Return True if the `damaged` copies are repaired or deleted, and no file lacks copies."""
     with contextlib.suppress(FileNotFoundError):
-        # Up to the first that is still wrong: hashing all at each look would take the cores from
-        # the peers.
+        # Stop at the first copy that is still damaged, because hashing all copies at every poll
+        # would take CPU time from the peers.
         while damaged and (
             not damaged[-1].exists()
             or blake3(damaged[-1].read_bytes()).hexdigest() == damaged[-1].name
@@ -216,7 +219,7 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
         rename_under_a_reader(100)
     damaged = corrupt([home for home, _ in peers.values()], set(hashes.values()))
     corrupted_s = time.monotonic()
-    repaired(lambda: whole(damaged), f"{len(damaged)} corrupted chunks found and mended")
+    repaired(lambda: whole(damaged), f"{len(damaged)} corrupted chunks found and repaired")
     killed_s = time.monotonic()
     for peer in sorted(fs.stat("data/000000.parquet").holders)[:2]:
         process = peers.pop(peer)[1]

@@ -1,12 +1,12 @@
-"""Many tasks: how fast, and how much memory the hungriest process takes.
+"""Measures the throughput and the peak memory of jobs with very many tasks.
 
     # 100,000 tasks through submit, 1,000,000 through map over a generator:
     python -m benchmarks.tasks
     # The same on a throwaway grid of three peers:
     python -m benchmarks.tasks --peers 3
 
-Prints a table a job: seconds, tasks a second, the peak resident memory of each process that took
-part (VmHWM, MB).
+For each job, it prints the time in seconds, the tasks per second, and the peak resident memory
+(VmHWM, in MB) of each process that took part.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ POLL_S = 0.02
 
 
 def descendants(pid: int) -> list[int]:
-    """The process and all below it."""
+    """Return `pid` and the ids of all its descendant processes."""
     found, queue = [], [pid]
     while queue:
         each = queue.pop()
@@ -62,7 +62,7 @@ def descendants(pid: int) -> list[int]:
 
 
 def peak_mb(pid: int) -> tuple[str, float] | None:
-    """(what it is, VmHWM in MB)."""
+    """Return a label for the process, and its peak resident memory in MB."""
     try:
         status = Path(f"/proc/{pid}/status").read_text()
         words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -83,7 +83,7 @@ def peak_mb(pid: int) -> tuple[str, float] | None:
 
 
 def measure(name: str, script: str, tasks: int, peers: int) -> float:
-    """Run one script; print what it took; return the peak of the hungriest process in MB."""
+    """Run a script and print its figures. Return the largest peak memory of a process, in MB."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "job.py"
         path.write_text(script)

@@ -1,17 +1,17 @@
-"""Tests of the grid, one folder a part of it; `CONTRIBUTING.md` has their rules."""
+"""The tests, with one folder for each part of the project. `CONTRIBUTING.md` has their rules."""
 
 from typing import Any
 
 import pytest
 
 PATIENCE_S = 150.0
-"""The deadline of every wait that does not run in virtual time: it ends a hang, and asks no speed
-of the machine.
+"""The timeout of every wait in real time. It exists only to end a hang, and is long so that a slow
+machine still passes.
 """
 
 
 def seeds(first: int, count: int) -> list[Any]:
-    """For `parametrize`: so many seeds, of which all but the first few belong to the long part."""
+    """Return `count` seeds for `parametrize`. Seeds from `first` onwards are marked `long`."""
     return [
         pytest.param(seed, marks=[pytest.mark.long] if seed >= first else [])
         for seed in range(count)

@@ -43,8 +43,10 @@ def generate(folder: Path, scale: float, parts: int = 4) -> None:
 
 
 def same(ours: Rows, theirs: Rows) -> bool:
-    """Whether rows and their order are equal. DataFusion's quotients of decimals have six places;
-    DuckDB's are floats.
+    """Return True if both results have equal rows in the same order.
+
+    Numbers are compared with a tolerance, because DataFusion divides decimals to six places,
+    whereas DuckDB returns floats.
     """
 
     def equal(one: Any, other: Any) -> bool:
@@ -62,8 +64,9 @@ def same(ours: Rows, theirs: Rows) -> bool:
 
 
 def on_grid(folder: Path) -> Engine:
-    """The embedded grid, as `python job.py` has it. Up to a gigabyte of Parquet, the threads of one
-    task run a query.
+    """Run queries on the local grid that a plain `python job.py` starts.
+
+    If the Parquet input is at most a gigabyte, a single multi-threaded task runs the query.
     """
     import grid
 
@@ -73,8 +76,8 @@ def on_grid(folder: Path) -> Engine:
 
 
 def in_stages(folder: Path) -> Engine:
-    """The embedded grid, with each query cut into stages that exchange files, as on several
-    machines.
+    """Run queries on the local grid, but cut each into stages that exchange files, as if the grid
+    had several machines.
     """
     from grid.data.sql import query
 
@@ -84,7 +87,7 @@ def in_stages(folder: Path) -> Engine:
 
 
 def on_datafusion(folder: Path) -> Engine:
-    """One process with its default settings."""
+    """Run queries in one DataFusion process with the default settings."""
     import datafusion
 
     session = datafusion.SessionContext()
@@ -94,7 +97,7 @@ def on_datafusion(folder: Path) -> Engine:
 
 
 def on_duckdb(folder: Path) -> Engine:
-    """One process with its default settings."""
+    """Run queries in one DuckDB process with the default settings."""
     import duckdb
 
     session = duckdb.connect()
@@ -104,7 +107,7 @@ def on_duckdb(folder: Path) -> Engine:
 
 
 def on_spark(folder: Path) -> Engine:
-    """Local mode, with as few shuffle partitions as suit one machine."""
+    """Run queries in Spark's local mode, with few shuffle partitions to suit a single machine."""
     from pyspark.sql import SparkSession
 
     os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
@@ -125,7 +128,7 @@ def on_spark(folder: Path) -> Engine:
 
 
 def on_dask(folder: Path) -> Engine:
-    """Data frames on threads, its default."""
+    """Run queries on Dask data frames, with Dask's default threaded scheduler."""
     from benchmarks.data.tpch_dask import Queries
 
     return Queries(folder, TABLES).rows
@@ -142,7 +145,7 @@ ENGINES = {
 
 
 def measure(name: str, folder: str, rounds: int, into: str) -> None:
-    """Leave each query's best time and its rows in a file."""
+    """Run the queries on the engine `name`, and write their best times and rows to `into`."""
     run = ENGINES[name](Path(folder))
     run(6)
     seconds, rows = dict.fromkeys(QUERIES, math.inf), {}
@@ -194,5 +197,5 @@ def main(arguments: list[str]) -> None:
         for number in QUERIES
         if not same(rows[name][number], rows["duckdb"][number])
     ]:
-        raise SystemExit(f"other rows than DuckDB's: {', '.join(wrong)}")
+        raise SystemExit(f"these results differ from DuckDB's: {', '.join(wrong)}")
     print("All answers equal DuckDB's.")

@@ -30,7 +30,7 @@ from grid.peer.home import Home
 from grid.replication import aside
 
 VERBS = ("list", "show", "drop")
-"""Words that act as subcommands, as in `grid view drop NAME`. A view can't have these names."""
+"""Words that act as subcommands, as in `grid view drop NAME`. No view may have such a name."""
 NAME = "The view's name. Omit it to list all views."
 QUERY = "A SELECT, a .sql file, or - for stdin. Omit it to show the view."
 

@@ -15,8 +15,8 @@ from dht.core.membership import Certificate
 from dht.core.records import KIND_CHARS_MAX, Record
 
 HOST_CHARS_MAX = 64
-"""Hosts in answers are IP addresses. The longest, an IPv6 address with a zone, has 60
-characters.
+"""The length limit for a host in an answer. Such hosts are IP addresses, and the longest kind, an
+IPv6 address with a zone, has 60 characters.
 """
 CERTIFICATES_MAX = 6
 """The most certificates in one datagram. Each takes 163 bytes."""

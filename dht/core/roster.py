@@ -54,7 +54,9 @@ from dht.core.statements import (
 ROOM_BYTES = 4 << 20
 """The quota for each kind of statement. It holds about 3,000 admissions or 10,000 revocations."""
 PAGE_BYTES = 128 << 10
-"""A page ends with the statement that reaches this size. Verifying a page takes about 0.1 s."""
+"""The size at which a page is full. The statement that crosses this size is still included.
+Verifying a page takes about 0.1 s.
+"""
 DISPUTE_S = 7 * 86_400
 """The time after an invite's expiry during which a conflicting statement can still void an
 admission that used the invite. The period gives a network partition time to heal.
@@ -119,9 +121,9 @@ class Roster:
         Return () if the line cannot be determined, which happens in two cases:
 
         - The admissions form a cycle, so at least one of them is false.
-        - A certificate has a different owner than its signer, and its admission is missing although
-          the grid has recorded admissions from its start. That certificate may be a renewal, so its
-          signer may not be the inviter.
+        - A certificate and its signer's certificate have different owners, and the certificate's
+          admission is missing although the grid has recorded admissions from its start. That
+          certificate may be a renewal, so its signer may not be the inviter.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -165,7 +167,9 @@ class Roster:
         ]
 
     def _losers(self, invite: bytes, terms: bytes) -> list[Admitted]:
-        """Return the admissions that exceed the invite's uses or that a withdrawal excludes."""
+        """Return the admissions that exceed the invite's limit on uses, or that a withdrawal of the
+        invite makes void.
+        """
         uses = self.uses(invite, terms)
         assert uses[0].grant is not None
         inviter = uses[0].sponsor[-1].key
@@ -207,9 +211,10 @@ class Roster:
     def overruled(self, page: bytes) -> list[bytes]:
         """Return the signers of the revocations on `page` that this peer rejects.
 
-        This peer rejects a revocation if it considers the signer to be revoked. A revocation is not
-        reported if this peer has revoked all of its keys anyway. A non-empty result therefore means
-        that this peer and the page's sender disagree about who is a member.
+        This peer rejects a revocation if it considers the signer to be revoked. A revocation is
+        left out of the result if all the keys that it revokes are already revoked on this peer. A
+        non-empty result therefore means that this peer and the page's sender disagree about who is
+        a member.
         """
         known = self.amendments
         return [

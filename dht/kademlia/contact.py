@@ -29,7 +29,7 @@ FALL_FACTOR = 3
 """The factor by which a sample's weight is multiplied if the sample is below the average.
 
 Estimates therefore fall faster than they rise. That is safe, because a timeout that is too short
-costs only one extra datagram.
+only causes one needless retransmission.
 """
 
 

@@ -183,7 +183,7 @@ class Storage(IStorage):  # type: ignore[misc]
         return self.records(key) or default
 
     def iter_older_than(self, seconds_old: float) -> Iterator[tuple[bytes, list[Record]]]:
-        """Return no records, because only a record's issuer can renew it."""
+        """Return nothing, so that no record is republished. Only its issuer can renew a record."""
         return iter(())
 
     def __iter__(self) -> Iterator[tuple[bytes, list[Record]]]:

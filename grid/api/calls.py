@@ -40,8 +40,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 OPEN_STAGES_MAX = 64
-"""The largest number of stages that accept submitted calls. The least recently used is closed
-first.
+"""The most stages that may be open for submitted calls at once. Beyond this number, the least
+recently used stage is closed.
 """
 FRESH_CALLABLES_MAX = 4
 """The most stages that are opened for callables with the same code. Further callables with that
@@ -201,9 +201,7 @@ class Options:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> None:
-        """Submit a call for a `future` that the caller has created. Raises the errors of
-        `submit`.
-        """
+        """Do the same as `submit`, but with a `future` that the caller has created."""
         known = session.open_functions
         if known is None:
             with _making:
@@ -363,8 +361,9 @@ class OpenFunctions:
         if entry is not None:
             del self._entries[key]
             entry.stage.close()
-        # If the process's state has changed, `_apply` would need a new stage too and would save
-        # nothing. Such a stage therefore doesn't count towards `FRESH_CALLABLES_MAX`.
+        # Passing the function to `_apply` doesn't help if the process's state has changed, because
+        # `_apply` would then need a new stage too. A stage that is opened for that reason therefore
+        # doesn't count towards `FRESH_CALLABLES_MAX`.
         state_changed = entry is not None and process_state.changed(entry.states)
         if function is not _apply and not state_changed:
             kind = (_kind(function), session.task)
@@ -390,9 +389,7 @@ def _identity(function: Callable[..., Any]) -> Any:
 
 
 def _kind(function: Callable[..., Any]) -> Any:
-    """Return a key that is equal for callables with the same code, such as lambdas from one
-    loop.
-    """
+    """Return a key that is equal for callables with the same code, such as a loop's lambdas."""
     if isinstance(function, types.FunctionType):
         return function.__code__
     if isinstance(function, types.MethodType):

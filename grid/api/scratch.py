@@ -1,7 +1,7 @@
 """`grid.scratch`, which gives scripts and tasks paths for temporary files.
 
 Scratch files are neither input nor output of the job. They are on the same disk as the files that
-the grid stores, so `grid.store` can take one over by renaming it.
+the grid stores, so `grid.store` can store a scratch file just by renaming it.
 
 Cleaning up after every task would slow down the many tasks that have no scratch files. A task's
 files are therefore removed only when a later task of the same worker process calls `scratch`. The

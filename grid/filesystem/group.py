@@ -111,7 +111,7 @@ class Group:
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
-        """Wrap `operation` in an event with a random id, by which a retry is recognised."""
+        """Wrap `operation` in an event whose random id lets the catalogue recognise a retry."""
         return Event(self._rng.randbytes(12), operation)
 
     def wake(self) -> None:
@@ -163,8 +163,9 @@ class Group:
     async def load(self) -> None:
         """Start the replica that is stored on disk, if there is one.
 
-        A crash can leave two logs behind. The newer one includes everything in the older one unless
-        it is empty, so the newest log that has entries is used and the others are deleted.
+        A crash can leave two logs behind. Unless the newer log is empty, it includes everything in
+        the older log. The newest log that has entries is therefore used, and the others are
+        deleted.
         """
         self.replica, self._unread = None, True
         for place in reversed(self._places()):
@@ -203,11 +204,10 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Create an empty catalogue if it is this peer's turn. Return whether this peer has a
-        replica.
+        """Create an empty catalogue if this peer should. Return whether this peer has a replica.
 
-        Nothing is created if a reachable peer has a replica or a lower id. Nothing is created
-        either if a peer remembers an earlier catalogue, unless `anyway` is set.
+        Nothing is created if a reachable peer has a replica, or has a lower id than this peer.
+        Unless `anyway` is set, nothing is created if a peer remembers an earlier catalogue.
         """
         async with self.lock:
             statuses = await self._peers.survey()
@@ -225,8 +225,8 @@ class Group:
         Returns this peer's member id in the group, or None if it cannot join at present, for
         example because it holds another history.
         """
-        # Waiting for the lock could deadlock. The task that holds it may be merging, and a merge
-        # waits for the same leader that sent this request.
+        # Waiting for the lock could deadlock. The task that holds the lock may be merging, and a
+        # merge waits for the same leader that sent this request.
         if self._unread or self.lock.locked():
             return None
         async with self.lock:

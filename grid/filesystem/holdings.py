@@ -89,8 +89,9 @@ class Copy:
 
 
 class _Fetched(NamedTuple):
-    """A blob that is in the store but may not be flushed to the disk yet. If `cold` is true, it is
-    dropped from the page cache afterwards.
+    """A blob that is in the store but may not be flushed to the disk yet.
+
+    If `cold` is true, the blob is dropped from the page cache once it has been flushed.
     """
 
     blob: BlobId
@@ -149,7 +150,7 @@ class Holdings:
         return self.folder / "tmp" / self._rng.randbytes(8).hex()
 
     def inventory(self, after: bytes) -> list[BlobId]:
-        """Return one page of the sorted names of the undamaged copies, starting after the name
+        """Return one page of the undamaged copies' names, in order, from the first after
         `after`.
         """
         return sorted(blob for blob in self.copies if blob > after and blob not in self.damaged)[

@@ -51,8 +51,8 @@ GARBAGE_S: Final = 20.0
 that has just looked up the file can still fetch the blob.
 """
 ORPHAN_S: Final = 86_400.0
-"""The time for which an orphan is kept. An orphan may be left over from a writer that crashed. The
-time is long because it may instead belong to a catalogue on the other side of a network split.
+"""The time for which an orphan is kept. An orphan may just be left over from a writer that crashed.
+But it may also belong to a catalogue on the other side of a network split, so this time is long.
 """
 INVENTORY_PAGES_MAX: Final = 64
 """The maximum number of replies (pages) in which one peer's list of copies is fetched. It is
@@ -210,8 +210,8 @@ class Repair:
     async def _free(self, plan: Plan, statuses: dict[PeerId, Status], now_s: float) -> None:
         """Have peers delete surplus copies, garbage and orphans.
 
-        Garbage is reported to all peers and not only to its holders, because a peer that has read a
-        blob may have cached it.
+        All peers are told to delete a garbage blob, not only its recorded holders, because a peer
+        that has read the blob may have cached it.
         """
         state = self._replica.state
         self._garbage_s = {

@@ -70,8 +70,8 @@ class CatalogueReplica:
 
     def __init__(self, journal: Journal, post: Post, rng: random.Random) -> None:
         self.history = journal.info.branch.name
-        """The id of this line of development of the catalogue. If survivors continue without a
-        majority, they start a new history, which has a new id.
+        """The id of the history (the sequence of changes) to which this replica belongs. If
+        survivors continue without a majority, they start a new history with a new id.
         """
         self.state = Catalogue()
         self.applied = 0

@@ -95,11 +95,11 @@ class Scrubber:
                 await self._wake.wait()
 
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> None:
-        """Verify this peer's copy of a blob, unless it is unchanged and was verified within
-        `trust_s`.
+        """Verify this peer's copy of a blob, unless the copy is unchanged and was verified within
+        the last `trust_s` seconds.
 
-        A damaged copy is removed from the blob store. If its file was never modified, the disk may
-        be failing, so all copies are then verified.
+        A damaged copy is removed from the blob store. Damage in a file that was never modified
+        suggests a failing disk, so in that case all copies are verified.
         """
         holdings = self._holdings
         if (copy := holdings.copies.get(blob)) is not None and blob not in holdings.damaged:

@@ -74,8 +74,8 @@ class Group:
     is_input: bool = False
     """True if the script reads these files only through `grid.files` or `grid.sql`."""
     is_listed: bool = False
-    """True if the script lists these files, as with `glob`. If they were missing, the script would
-    silently give a wrong result.
+    """True if the script lists these files, as with `glob`. If they were not sent, the listing
+    would be empty instead of failing, and the script would silently give a wrong result.
     """
 
     @property
@@ -154,9 +154,7 @@ class FileCollector:
         return group
 
     def _read(self, path: str) -> None:
-        """If `path` is a small text file, such as a shell script, add the files that it
-        mentions.
-        """
+        """If `path` is a small text file, such as a shell script, add the files it mentions."""
         if (
             # Python files are analysed more precisely by `path_literals`.
             path.endswith(".py")
@@ -174,8 +172,9 @@ class FileCollector:
                 self.take(word, Path(path).parent)
 
     def take_folder(self, text: str, near: Path) -> bool:
-        """If the folder `text` exists on this machine, have it created on every machine and return
-        True.
+        """Record the folder `text`, so that it is created on every machine.
+
+        Return True if the folder exists on this machine and may be sent.
         """
         path = os.path.expanduser(fixed_prefix(text))
         if (

@@ -30,11 +30,10 @@ class Connected(Protocol):
 
 @contextlib.contextmanager
 def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
-    """Yield an address for the socket `name` in `folder` that is short enough, however long the
-    folder's path is.
+    """Yield an address for the socket `name` in `folder`.
 
-    The address can be used to bind or connect, and is valid only inside the `with` block. Raise
-    OSError on failure.
+    The address fits the system's length limit, however long the folder's path is. It can be used to
+    bind or connect, and is valid only inside the `with` block. Raises OSError.
     """
     path = os.path.join(folder, name)
     if len(os.fsencode(path)) <= ADDRESS_BYTES_MAX:

@@ -31,7 +31,9 @@ FAILED: Final = "failed"
 already failed once.
 """
 BROKEN: Final = "broken"
-"""The value of `Replica.fate` when a job's log holds an entry that cannot be applied."""
+"""The value of `Replica.fate` (the reason why this peer's copy of a job's log was stopped) when the
+log holds an entry that cannot be applied.
+"""
 UNREADABLE: Final = "it can't be read"
 T = TypeVar("T")
 log = logging.getLogger(__name__)
@@ -158,7 +160,7 @@ def reset_reports(home: Path) -> None:
 
 
 def unreadable(home: Path) -> list[Unreadable]:
-    """Return everything in the home that was found unreadable and still exists, sorted by path."""
+    """Return every item in the home that was unreadable and still exists, sorted by path."""
     # Older releases wrote no notes, and renamed a damaged catalogue of file names to `damaged-*`
     # within its folder. Such items are listed too.
     moved = (*home.glob(f"{FOLDER}/*"), *home.glob("files/*/damaged-*"))

@@ -55,8 +55,8 @@ CONNECT_S: Final = 1.0
 DISMISS_AGAIN_S: Final = 1.0
 """The minimum interval between dismissals of a removed member that keeps sending messages."""
 ENDORSE_S: Final = 1.0
-"""The time that a voter (a voting member of the group) has to answer a request to endorse a new
-leader, which means to sign that it accepts the leader.
+"""The time that a voter (a voting member of the group) has to endorse a new leader. To endorse a
+leader, the voter signs a statement that it accepts the leader.
 """
 ENDORSE_AGAIN_S: Final = 0.1
 """The delay before voters that refused to endorse a leader are asked again. They may simply not
@@ -143,7 +143,7 @@ class ReplicaClient:
             self._links.unkeep(peer)
 
     def ages(self) -> dict[PeerId, float]:
-        """Return the Unix time at which each connected peer, and this one, started."""
+        """Return the Unix start time of this peer and of each connected peer."""
         ages = {self._me: self.started_s}
         for peer in self._links.connected():
             hello = self._links.hello(peer)

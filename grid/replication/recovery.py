@@ -52,8 +52,8 @@ SLEPT_S: Final = 2.0
 its connections may be dead.
 """
 RESTART_S: Final = 15.0
-"""A replica that was loaded from disk opens no branch for this long. After a power cut, the other
-machines are probably restarting too.
+"""The time after a replica is loaded from disk during which it opens no branch. After a power cut,
+the other machines are probably restarting too, and will soon be back.
 """
 SURVEY_TIMEOUT_S: Final = 2.0
 """The time that another peer has to answer a survey, which is a request for the state of its
@@ -74,7 +74,7 @@ log = logging.getLogger(__name__)
 
 
 class Knowledge(Protocol):
-    """The information about jobs that this peer has from outside its own replicas.
+    """The information about jobs that this peer has from sources other than its own replicas.
 
     It comes mostly from announcements, which each job's leader regularly sends to the whole grid.
     """
@@ -185,8 +185,8 @@ class QuorumRecovery:
     async def _fetch_announced_outcome(self) -> bool:
         """Fetch the outcome if the job was announced as ended, and return whether that succeeded.
 
-        The peer that sent the announcement is asked, since this replica's log may be too old to
-        list it as a member.
+        The request goes to the peer that sent the announcement. Asking only the members in this
+        replica's log would not do, because the log may be too old to list that peer.
         """
         known = self._knowledge.standing(self._replica.job)
         return (

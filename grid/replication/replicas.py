@@ -314,9 +314,7 @@ class ReplicaManager:
         await collect_endorsements(self._identity, self._client, replica, term)
 
     async def _leave(self, replica: Replica) -> None:
-        """Clean up after a replica that has ended. `Replica.fate` decides whether its files
-        stay.
-        """
+        """Clean up after an ended replica. `Replica.fate` decides whether its files are kept."""
         place = self._store.place(replica.job, replica.branch.name)
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
@@ -357,7 +355,7 @@ class ReplicaManager:
         """Return this peer's replica of the job, or None.
 
         If this peer has replicas of several branches, a replica that has data is preferred. Among
-        those, the branch that descends from the most earlier branches wins.
+        those, the replica whose branch has the most ancestors is chosen.
         """
         held = self._held.get(job, {}).values()
         return max(
@@ -419,9 +417,7 @@ class ReplicaManager:
         )
 
     async def _await_majority(self, replica: Replica) -> bool:
-        """Return whether a majority stores the new group within FOUND_S. If not, abandon the
-        group.
-        """
+        """Return True if a majority stores the new group within FOUND_S, or else abandon it."""
         begun = replica.raft.commit
 
         def has_majority() -> bool:
@@ -459,9 +455,7 @@ class ReplicaManager:
         state: bytes = b"",
         payloads: tuple[bytes, ...] = (),
     ) -> Replica:
-        """Ask `candidates` to create empty replicas, and start the leader's replica on this
-        peer.
-        """
+        """Ask `candidates` to create empty replicas, and start the leader's replica here."""
         enlist = Enlist(info.signed, info.branch, info.blobs, self._key(info), info.lineage)
         members = await self._client.gather(candidates, enlist)
         config = config_of(
@@ -553,8 +547,8 @@ class ReplicaManager:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
                     # A request from a known member is ignored without an error. The sender may be a
-                    # new leader that this replica has not heard of yet, and it will then repeat the
-                    # request.
+                    # new leader whose election this replica has not heard of yet. Such a leader
+                    # will repeat the request later.
                     elif not replica.knows(peer):
                         raise RefusedError("only members of its group may dismiss a replica")
             case _:
@@ -648,8 +642,10 @@ class ReplicaManager:
             replica.disconnected(peer)
 
     def heard(self, job: JobId, announced: Standing) -> None:
-        """Handle a verified announcement from a job's leader. If the announced branch wins over a
-        replica on this peer, that replica gives way.
+        """Handle a verified announcement from a job's leader.
+
+        If the announced branch outranks the branch of a replica on this peer, that replica yields
+        to the announced branch (see `BranchChoice.give_way`).
         """
         for replica in self._of(job):
             if self._nursery is not None and self._branches.beats(announced, replica):

@@ -76,7 +76,9 @@ ASK_S: Final = 2.0
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""If a peer does not answer within ASK_S, it is asked last in all searches for this long."""
+"""The time for which a peer that did not answer within ASK_S is asked last in searches for
+blobs.
+"""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -526,9 +528,7 @@ class CopyManager:
     # ---- fetching ----
 
     async def has(self, stored: Stored) -> bool:
-        """Return whether the blob that `stored` refers to is on this peer or on a peer that
-        answers.
-        """
+        """Return whether the blob that `stored` refers to is on this peer or a reachable one."""
         blob = BlobId(stored.blob)
         for tier in self._tiers(stored):
             if self._store.has(blob) or await self._who_has(blob, tier):

@@ -26,8 +26,9 @@ import trio
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The limit on the extra links that `Loans.name` keeps for one job at a time. Beyond it, the job's
-processes create symbolic links themselves.
+"""The most links that `Loans.name` keeps for one job at a time. These extra links give lent blobs
+the file names that the job asks for. Beyond the limit, the job's processes create symbolic links
+themselves.
 """
 CHECKS_PER_LOAN: Final = 2
 """The number of older loans that are checked whenever a blob is lent. A loan whose blob has been
@@ -123,8 +124,8 @@ class Loans:
     def release(self, needed: Container[bytes]) -> list[bytes]:
         """End the loans of blobs that the store has deleted.
 
-        Return the blobs that have links from `Loans.name` and are not in `needed`, so that the
-        caller can delete them.
+        Return the blobs that have extra links from `Loans.name` but are not in `needed`, so that
+        the caller can delete those blobs.
         """
         self._end_deleted(len(self._loans))
         return [blob for blob, loan in self._loans.items() if loan.names and blob not in needed]

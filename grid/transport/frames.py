@@ -84,7 +84,7 @@ class FrameQueue:
             raise self._closed
 
     async def take(self) -> list[Frame]:
-        """Wait for frames, and return as many as suit one write.
+        """Wait for frames, and return a batch of about `WRITE_BYTES_TARGET` bytes at most.
 
         Return an empty list once the queue is closed and empty.
         """

@@ -51,7 +51,7 @@ class Service:
         self._lose = lose
 
     async def dispatch(self, remote: Remote) -> None:
-        """Report a peer's connections to the handler, one connection after the other.
+        """Report the connections of the peer `remote` to the handler, in order.
 
         Each connection causes one call of `on_up`, one of `on_message` for each message, and one of
         `on_down`.
@@ -78,9 +78,7 @@ class Service:
             self._lose(remote, link, "this peer failed to handle a message from the other end")
 
     def fault(self, peer: PeerId, error: Exception) -> None:
-        """Count and log an unexpected exception that occurred while handling traffic from
-        `peer`.
-        """
+        """Count and log an unexpected exception from handling the traffic of `peer`."""
         self._counters["handler_faults"] += 1
         log_fault(f"a message from peer {peer.hex()[:8]}", error)
 
@@ -101,9 +99,7 @@ class Service:
             ) from error
 
     async def read_blob(self, peer: PeerId, meter: Meter, kind: int, message: bytes) -> Buffer:
-        """Return the answer to a `ReadBlob`, compressed if `meter` shows that the connection is
-        slow.
-        """
+        """Return the answer to a `ReadBlob`, compressed if `meter` shows a slow connection."""
         try:
             asked = codec.decode(message, ReadBlob)
             if asked.offset >= 0 and 0 < asked.length <= BLOB_CHUNK_BYTES:

@@ -1,10 +1,12 @@
-"""A job's end of the local channel in a simulated child: the frames that `grid.api.session.session`
-sends, without threads.
+"""A simulated version of `grid.api.session.session`, a job process's connection to the daemon.
 
-It makes stages, sends segments as the real one pickles them, reads results under credit, and serves
-drivers as well as tasks that call `map`. Rules: what is cut how is a choice of the session's
-generator where the real one's depends on time (bursts of submitted calls), and the same in every
-run where the real one's does not (the items of a map).
+It sends the same messages as the real session, but uses no threads. Both the process that runs a
+script and a task that calls `map` use it. It opens stages (groups of tasks with one function),
+sends their arguments in segments (pickled batches), and reads the results with flow control.
+
+The real session divides submitted calls into segments according to their timing, so the simulation
+divides them with a random generator. The items of a `map` don't depend on timing, and are divided
+in the same way in every run.
 """
 
 from __future__ import annotations
@@ -24,15 +26,17 @@ if TYPE_CHECKING:
     from simulations.doubles.processes import SimChild
 
 CREDIT_BYTES = 4 << 10
-"""Read bytes are reported once they are this many: small, so that credit matters in small jobs."""
+"""The number of result bytes that are read before they are reported to the daemon for flow control.
+It is small so that flow control is exercised even in small jobs.
+"""
 
 
 class TaskFailedError(Exception):
-    """What a failed task raises in the script that reads it."""
+    """The error that a script gets when it reads the result of a failed task."""
 
 
 class SimStage:
-    """One stage. Values arrive by index; `values` yields them as the stage's order allows."""
+    """A group of tasks with one function, and the results that have arrived for them."""
 
     def __init__(self, session: Session, number: int, ordered: bool) -> None:
         self.session = session
@@ -59,7 +63,7 @@ class SimStage:
         final: bool = False,
         reads: tuple[wire.Read, ...] = (),
     ) -> None:
-        """Send segments (bytes, count of items) as one page."""
+        """Send `segments` in one message. Each is a pair of its bytes and its number of items."""
         counts = tuple(count for _, count in segments)
         lengths = tuple(len(data) for data, _ in segments)
         first = self.sent
@@ -72,7 +76,7 @@ class SimStage:
         )
 
     def close(self) -> None:
-        """No page follows."""
+        """Tell the daemon that the stage has no further tasks."""
         self.total = self.sent
         self.session.child.say(wire.Page(self.number, self.total, (), (), final=True))
         self.wake()
@@ -97,14 +101,19 @@ class SimStage:
             self._settle(index, TaskFailedError("cancelled"))
 
     def _settle(self, index: int, value: Any) -> None:
-        assert index not in self._by_index, f"task {index} of stage {self.number} was told twice"
+        assert index not in self._by_index, (
+            f"task {index} of stage {self.number} was reported twice"
+        )
         self._by_index[index] = value
         self._arrived.append((index, value))
         self.settled += 1
         self.wake()
 
     async def values(self) -> AsyncIterator[Any]:
-        """(index, value), in order or as they come; a failed task's value is a TaskFailedError."""
+        """Yield (index, value) for each task. A failed task's value is a TaskFailedError.
+
+        An ordered stage yields by index, and any other stage yields in the order of arrival.
+        """
         at = 0
         while self.total is None or at < self.total:
             if self.ordered and at in self._by_index:
@@ -118,20 +127,20 @@ class SimStage:
             await self.session.child.gate()
 
     async def one(self, index: int) -> Any:
-        """The value of one task."""
+        """Wait for the task `index`, and return its value."""
         while index not in self._by_index:
             await self._news.wait()
         await self.session.child.gate()
         return self._by_index[index]
 
     async def over(self) -> None:
-        """Until all its tasks are settled."""
+        """Wait until every task has finished, failed or been cancelled."""
         while self.total is None or self.settled < self.total:
             await self._news.wait()
 
 
 class Session:
-    """One child's stages."""
+    """The stages and requests of one simulated process."""
 
     def __init__(self, child: SimChild) -> None:
         self.child = child
@@ -141,7 +150,7 @@ class Session:
         self._news = trio.Event()
 
     def take(self, message: Any, body: bytes) -> bool:
-        """A frame of the peer; False: it is none of a session's."""
+        """Handle a message from the daemon. Return False if it is not meant for a session."""
         match message:
             case wire.Result(number, lo, hi, path):
                 data = Path(path).read_bytes() if path else body
@@ -165,7 +174,11 @@ class Session:
         return True
 
     async def ask(self, make: Callable[[int], wire.FromChild], body: bytes = b"") -> str:
-        """The path that the peer answers to `make(number)`, if any. Raises TaskFailedError."""
+        """Send the request that `make` builds from a request number, and wait for the reply.
+
+        Return the path in the reply, which may be empty. Raises TaskFailedError if the reply is an
+        error.
+        """
         number = len(self._replies)
         self._replies.append(None)
         self.child.say(make(number), body)
@@ -180,7 +193,7 @@ class Session:
     def open(
         self, function: bytes, name: str, ordered: bool, options: wire.Options | None = None
     ) -> SimStage:
-        """A new stage, without tasks."""
+        """Open and return a new stage that has no tasks yet."""
         child = self.child
         fn = self.functions.get(function)
         if fn is None:
@@ -203,7 +216,7 @@ class Session:
 
 
 def _same(question: wire.Compare, body: bytes) -> tuple[tuple[int, int], ...]:
-    """Which items of two segments are equal."""
+    """Return the ranges of tasks whose arguments are equal in the two segments in `body`."""
     old = serialize.load_segment(body[: question.old_bytes]).items
     new = serialize.load_segment(body[question.old_bytes :]).items
     return tuple(
@@ -214,7 +227,7 @@ def _same(question: wire.Compare, body: bytes) -> tuple[tuple[int, int], ...]:
 
 
 def segment(items: Sequence[Any], kind: int = segment_format.ONE) -> tuple[bytes, int]:
-    """Items as the real API sends them."""
+    """Pickle `items` as the real API does. Return the segment and the number of items."""
     writer = serialize.SegmentWriter(kind)
     for item in items:
         if kind == segment_format.CALL:

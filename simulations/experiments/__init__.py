@@ -1,1 +1,1 @@
-"""Worlds and inputs that test one question, such as how load grows with the grid."""
+"""Simulations that each answer one question, such as how the load grows with the grid's size."""

@@ -1,5 +1,6 @@
-"""`GRID_IN_PROCESS=1 python job.py`: tasks in the script's own process, which mean what they mean
-on the grid.
+"""Tests `GRID_IN_PROCESS=1 python job.py`, which runs tasks in the script's own process.
+
+Tasks must behave there as they do on the grid.
 """
 
 from __future__ import annotations

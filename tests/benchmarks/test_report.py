@@ -1,4 +1,4 @@
-"""How bars are judged and engines compared."""
+"""Tests how the benchmark report compares engines and judges performance targets ("bars")."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ ROW = {row.key: row for row in ROWS}
 
 
 def bars(row: Row, *rounds: Round) -> dict[str, tuple[float | None, bool | None]]:
-    """Label → (median, reached)."""
+    """Map the label of each target to its median value and whether the target was reached."""
     told = (report.judged(bar, rounds) for bar in row.bars)
     return {each["bar"]: (each["median"], each["reached"]) for each in told}
 
 
 def test_a_ratio_is_taken_within_each_round() -> None:
     one = {"grid": {"p50_ms": 1.0, "p99_ms": 3.0}, "pool": {"p50_ms": 1.0}}
-    # the machine was slow, for both
+    # In the second round, the machine was slow for both engines.
     two = {"grid": {"p50_ms": 9.0, "p99_ms": 27.0}, "pool": {"p50_ms": 10.0}}
     assert bars(ROW["round_trip"], one, two) == {
         "p50: grid / pool": (0.95, True),

@@ -1,6 +1,4 @@
-"""The commands that ask a running peer: what they print for people, what for programs, how they
-fail.
-"""
+"""Tests the commands that query a running peer: their text output, JSON output and errors."""
 
 from __future__ import annotations
 
@@ -205,7 +203,7 @@ def test_jobs_show_explain(peer: Grid) -> None:
 
 
 def shown(monkeypatch: pytest.MonkeyPatch, peer: Grid, **changes: Any) -> str:
-    """What `grid show` prints of a job that is so."""
+    """Return the output of `grid show` for a job whose fields are overridden by `changes`."""
     peer("submit", "-d", peer.script(["hang"]))
     found = peer.json("show", "last", "--json") | changes
     call = Client.call

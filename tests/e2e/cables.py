@@ -1,8 +1,11 @@
-"""Networks for tests: namespaces of their own, joined by a bridge in one more. Nothing outside them
-is touched.
+"""Builds isolated networks for tests, out of Linux network namespaces.
 
-A cut in one direction is a wrong, permanent link address in one peer's neighbour table: it loses,
-silently, what that peer sends to the other, and nothing that comes back.
+Each peer gets its own namespace, and a bridge in a further namespace connects them. Nothing outside
+these namespaces is changed.
+
+To cut a connection in one direction, the sender's neighbour (ARP) table gets a permanent entry with
+a wrong MAC address for the target. Packets to the target are then silently lost, while packets from
+the target still arrive.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import subprocess
 from tests.e2e.grids import Peer
 
 NOBODY = "02:00:00:00:ff:ff"
-"""A link address that no interface has."""
+"""A MAC address that no interface has."""
 
 
 def ip(*words: str) -> None:
@@ -23,7 +26,7 @@ def ip(*words: str) -> None:
 
 
 class Cables:
-    """A namespace for each of so many peers, all on one bridge."""
+    """A network with one namespace for each of `count` peers, all on one bridge."""
 
     def __init__(self, count: int) -> None:
         self._names = [f"grid-{os.getpid()}-{i}" for i in range(count)]
@@ -31,7 +34,7 @@ class Cables:
         self._network = "10.143.7"
 
     def lay(self) -> None:
-        """Make them. Raises CalledProcessError."""
+        """Create the namespaces and the bridge. Raises CalledProcessError."""
         ip("netns", "add", self._hub)
         ip("-n", self._hub, "link", "add", "hub", "type", "bridge")
         ip("-n", self._hub, "link", "set", "hub", "up")
@@ -57,7 +60,7 @@ class Cables:
         self.number(self._network)
 
     def number(self, network: str, *, multicast: bool = True) -> None:
-        """Give all peers' machines new addresses, as a router does that has forgotten them."""
+        """Give every namespace a new address in `network`, as a router might after a reset."""
         self._network = network
         for i, name in enumerate(self._names):
             ip("-n", name, "addr", "flush", "dev", "eth0")
@@ -66,13 +69,13 @@ class Cables:
                 ip("-n", name, "route", "add", "unreachable", "224.0.0.0/4")
 
     def remove(self) -> None:
-        """Take away what was made."""
+        """Delete the namespaces."""
         for name in (*self._names, self._hub):
             with contextlib.suppress(subprocess.CalledProcessError):
                 ip("netns", "del", name)
 
     def address(self, i: int) -> str:
-        """Of one peer."""
+        """Return the IP address of peer number `i`."""
         return f"{self._network}.{i + 1}"
 
     def plug(self, peer: Peer, i: int, *words: str, listen: str = "") -> Peer:
@@ -81,10 +84,10 @@ class Cables:
         return peer.start(*words, listen=listen or f"{self.address(i)}:0")
 
     def cut(self, source: int, target: int) -> None:
-        """What the one sends to the other is lost from now on."""
+        """Drop all packets that peer `source` sends to peer `target`."""
         neighbour = (self.address(target), "dev", "eth0", "lladdr", NOBODY, "nud", "permanent")
         ip("-n", self._names[source], "neigh", "replace", *neighbour)
 
     def mend(self, source: int, target: int) -> None:
-        """And arrives again."""
+        """Undo `cut`, so that packets from `source` reach `target` again."""
         ip("-n", self._names[source], "neigh", "del", self.address(target), "dev", "eth0")

@@ -1,5 +1,6 @@
-"""Grids of one peer and of three that scenarios share as long as they leave them as they found
-them.
+"""Fixtures that provide real grids for the end-to-end tests.
+
+The grids `one` and `three` are shared, so a test must leave them as it found them.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ def cables() -> Iterator[Cables]:
 
 @pytest.fixture(scope="session")
 def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
-    """A grid of one peer with one slot: for what is the same wherever a task runs. It costs half of
-    what three do.
+    """A shared grid of one peer with one slot, for behaviour that doesn't depend on where a task
+    runs. It costs half as much as `three`.
     """
     with Grid(tmp_path_factory.mktemp("one")) as grid:
         peer = grid.found()
@@ -55,7 +56,10 @@ def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 
 @pytest.fixture(scope="session")
 def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
-    """One founder, two that joined by invite, one slot each; all see all."""
+    """A shared grid of three peers that all see each other, with one slot each.
+
+    The first peer founded the grid, and the other two joined by invite.
+    """
     with Grid(tmp_path_factory.mktemp("three")) as grid:
         first = grid.found()
         peers = [first, grid.join(first), grid.join(first)]
@@ -72,7 +76,10 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
 
 @pytest.fixture(params=["python", "submit"])
 def run(request: pytest.FixtureRequest, three: list[Peer]) -> Run:
-    """Run a script, on one slot a machine: as `python job.py` and as `grid submit job.py`."""
+    """A function that runs a script, with one slot on each machine.
+
+    Each test runs twice, once with `python job.py` and once with `grid submit job.py`.
+    """
     peer = three[0]
     if request.param == "submit":
         return peer.job

@@ -1,9 +1,8 @@
-"""Real peers on loopback, each with a home of its own, and the program `grid` run against them as a
-user would.
+"""Starts real peers (grid daemons) on loopback, and runs `grid` commands as a user would.
 
-Rules: every wait has a deadline, the same generous one, so that a hang ends and a slow machine does
-no harm; every process is killed with all its children when the grid closes, whatever happened;
-nothing of the user's own home is touched.
+- Each peer has its own home (data folder), so the user's real home is never touched.
+- Every wait has the same generous timeout, so that a hang ends but a slow machine still passes.
+- When the grid closes, every process is killed with all its children, even if the test failed.
 """
 
 from __future__ import annotations
@@ -24,14 +23,14 @@ from tests import PATIENCE_S
 from tests.program import PROGRAM, Program, shell, until
 
 NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.path if 'site-packages' not in p]\n"
-"""What a script begins with that connects to several peers, which would else install all packages
-of the tests.
+"""The first line for a script that connects to several peers. It hides this environment's packages,
+because the peers would otherwise install all of them.
 """
 
 
 @dataclass(frozen=True)
 class Done:
-    """A command that ended."""
+    """The exit status and output of a finished command."""
 
     status: int
     out: str
@@ -39,24 +38,24 @@ class Done:
 
     @property
     def json(self) -> Any:
-        """Its stdout as one JSON value; it must have succeeded."""
+        """The command's stdout, parsed as JSON. The command must have succeeded."""
         assert self.status == 0, f"status {self.status}: {self.err}{self.out}"
         return json.loads(self.out)
 
     @property
     def error(self) -> str:
-        """The one `error:` line; a traceback of ours is a failure."""
+        """The `error:` line on stderr. The test fails unless there is exactly one."""
         lines = [line for line in self.err.splitlines() if line.startswith("error: ")]
         assert len(lines) == 1, self.err
         return lines[0]
 
 
 Run = Callable[[str], Done]
-"""Runs the text of a script."""
+"""A function that runs a script, given its source text."""
 
 
 def runs(done: Done, out: str) -> None:
-    """The command ended well and printed this."""
+    """Assert that the command succeeded and printed exactly `out`."""
     assert (done.status, done.out) == (0, out), done.err
 
 
@@ -64,11 +63,11 @@ class Command(Program):
     """A command in the background."""
 
     def interrupt(self) -> None:
-        """Ctrl-C."""
+        """Send SIGINT, as Ctrl-C does."""
         self.send_signal(signal.SIGINT)
 
     def finish(self, within_s: float = PATIENCE_S) -> Done:
-        """Wait for its end; what was read before is left out."""
+        """Wait for the command to end. The result omits any output that was already read."""
         status = self.wait(within_s)
         done = Done(status, self.read("stdout"), self.read("stderr"))
         self.close()
@@ -85,15 +84,15 @@ class Peer:
         self.log = home.parent / f"{home.name}.log"
         self.ready: dict[str, Any] = {}
         self.process: Command | None = None
-        # words before the command that runs the peer: to run it in another network, say
+        # A prefix for the peer's command line, for example to run it in a network namespace.
         self.wrapper = list(grid.wrapper)
-        self.trusts_all = bool(probe().why)  # without a sandbox it would run only its own jobs
+        self.trusts_all = bool(probe().why)  # Unsandboxed peers run only trusted jobs.
         self._grid = grid
 
     # ---- life ----
 
     def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
-        """Run `grid join` and wait until it serves."""
+        """Run `grid join`, and wait until the peer is ready."""
         command = [*self.wrapper, *PROGRAM, "join", "--json", "--listen", listen]
         command += ["--slots", str(slots), "--name", self.home.name, *self._grid.options, *words]
         command += ["--trust", "all"] if self.trusts_all else []
@@ -103,33 +102,34 @@ class Peer:
 
     @property
     def id(self) -> str:
-        """Its peer id, hex."""
+        """The peer's id in hex."""
         return str(self.ready["peer"])
 
     @property
     def address(self) -> tuple[str, int]:
-        """Where it serves."""
+        """The host and port on which the peer listens."""
         host, _, port = str(self.ready["address"]).rpartition(":")
         return host, int(port)
 
     @property
     def invite(self) -> str:
-        """A fresh invite to its grid."""
+        """A new invite to the peer's grid."""
         return str(self("invite", "--json").json["invite"])
 
     def kill(self) -> None:
-        """SIGKILL to the peer alone: nobody tells its children or the others. Its children must end
-        all the same.
+        """Send SIGKILL to the peer alone, and check that its children end too.
+
+        Neither its children nor the other peers are notified.
         """
         assert self.process is not None
         self.end(lambda process: process.kill())
 
     def stop(self) -> None:
-        """SIGTERM: it and all its children end."""
+        """Send SIGTERM to the peer, and wait until it and all its children have ended."""
         self.end(lambda process: process.terminate())
 
     def end(self, how: Callable[[Command], object]) -> None:
-        """End the peer in some way, and see that nothing of it is left."""
+        """End the peer by calling `how` on its process, and wait until its children are gone."""
         assert self.process is not None
         processes = self.processes()
         self._grid.orphans += processes
@@ -139,18 +139,18 @@ class Peer:
 
     @property
     def running(self) -> bool:
-        """The process has not ended."""
+        """True if the peer's process has started and not ended."""
         return self.process is not None and self.process.poll() is None
 
     def processes(self) -> list[Pid]:
-        """The peer's process and all its children's."""
+        """Return the peer's process and all its descendants."""
         assert self.process is not None
         return tree(self.process.pid)
 
     # ---- commands ----
 
     def environment(self, **more: str) -> dict[str, str]:
-        """What its user's shell exports."""
+        """Return the environment variables for commands that use this peer."""
         return shell(**{"GRID_HOME": str(self.home), **more})
 
     def __call__(
@@ -190,18 +190,21 @@ class Peer:
         return self("show", "--json", job).json
 
     def status(self) -> Any:
-        """What `grid status --json` prints, without a command for it: tests ask again and again."""
+        """Return the data of `grid status --json`.
+
+        Tests poll this often, so it asks the peer directly instead of starting a command.
+        """
         with Client.open(self.home) as client:
             return client.call("status")
 
 
 class Grid:
-    """Peers of one test, or of one module."""
+    """The peers of one test, or of several tests that share them."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.wrapper: list[str] = []  # of each peer that is made from now on
-        self.options: list[str] = []  # of each `grid join`
+        self.wrapper: list[str] = []  # The command prefix for peers that are created later.
+        self.options: list[str] = []  # Extra options for each `grid join`.
         self.processes: list[Command] = []
         self.orphans: list[Pid] = []
         self.peers: list[Peer] = []
@@ -230,7 +233,7 @@ class Grid:
             process.close()
 
     def home(self, name: str = "") -> Peer:
-        """A machine that has no peer yet."""
+        """Return a new `Peer` that has not been started yet."""
         peer = Peer(self, self.root / (name or f"peer{len(self.peers)}"))
         self.peers.append(peer)
         return peer
@@ -240,31 +243,31 @@ class Grid:
         return self.home().start(slots=slots)
 
     def join(self, through: Peer, *words: str, slots: int = 1) -> Peer:
-        """Start one more peer with an invite from that one."""
+        """Start another peer with an invite from the peer `through`."""
         return self.home().start(*words, through.invite, slots=slots)
 
 
 @dataclass(frozen=True)
 class Pid:
-    """A process, told from a later one of the same number."""
+    """A process id with the process's start time, so that a reused id is not mistaken for it."""
 
     number: int
     started: str
 
     @property
     def lives(self) -> bool:
-        """It runs still, and is no zombie."""
+        """True if the process is still running and is not a zombie."""
         return _stat(self.number)[1:] == (self.started, True)
 
     def send(self, number: signal.Signals) -> None:
-        """Send a signal, if it still runs."""
+        """Send a signal if the process is still running."""
         if self.lives:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.number, number)
 
 
 def tree(root: int) -> list[Pid]:
-    """A process and all that descend from it, whatever session they are in."""
+    """Return the process `root` and all its descendants, even those in other sessions."""
     children: dict[int, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
@@ -280,7 +283,7 @@ def tree(root: int) -> list[Pid]:
 
 
 def _stat(number: int) -> tuple[int, str, bool]:
-    """A process's parent, start time, and whether it runs."""
+    """Return a process's parent id, its start time, and whether it is running."""
     try:
         fields = Path(f"/proc/{number}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):

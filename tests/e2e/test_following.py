@@ -1,5 +1,7 @@
-"""A job's life seen from several machines: detach, list, follow, wait, results, cancel; and ids
-that name no job.
+"""Tests the commands that manage a job from several machines.
+
+It covers detaching, listing, following, waiting, fetching results and cancelling, and also ids that
+match no job.
 """
 
 from __future__ import annotations
@@ -38,15 +40,17 @@ sys.exit({status})
 
 
 def steps(count: int = 40, status: int = 0) -> str:
-    """A script that prints, maps, leaves a file and exits. Its tasks wait at the gate, if it is
-    given one.
+    """Return a script that prints, runs a map, writes a file and exits with `status`.
+
+    If the job is submitted with a gate (see the fixture `gate`), its tasks wait until the gate
+    opens.
     """
     return GATE + STEPS.format(count=count, status=status)
 
 
 @pytest.fixture
 def gate(tmp_path: Path) -> Gate:
-    """For one job: it runs until the test opens it."""
+    """A barrier that keeps one job running until the test opens it."""
     return Gate(tmp_path / "gate")
 
 
@@ -60,12 +64,12 @@ def endless(three: list[Peer], gate: Gate) -> Iterator[str]:
 
 
 def state(peer: Peer, job: str) -> str:
-    """As `grid show` has it; "" while it can't say."""
+    """Return the job's state according to `grid show`, or "" if that command fails."""
     job = peer.show("last")["id"] if job == "last" else job
     return str((ask(peer, "show", job=job) or {"state": ""})["state"])
 
 
-# ---- the whole way ----
+# ---- from submission to result ----
 
 
 def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> None:
@@ -113,7 +117,7 @@ def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> 
 
 @pytest.mark.long
 def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> None:
-    """One person's machines: joined with --same-owner they may cancel each other's jobs."""
+    """Machines that joined with --same-owner may cancel each other's jobs."""
     owner = three[0]
     mine = Grid(owner.home.parent / "mine")
     mine.root.mkdir()
@@ -137,7 +141,7 @@ def test_job_of_another_owner_is_not_cancelled(three: list[Peer], endless: str) 
     refused = three[1]("cancel", endless)
     assert refused.status == 1
     assert "--force" in refused.error
-    assert three[1]("cancel", "--force", endless).status == 1  # and it takes the admin role
+    assert three[1]("cancel", "--force", endless).status == 1  # --force needs the admin role.
     assert state(three[0], endless) == "running"
 
 
@@ -276,8 +280,9 @@ def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
 
 @pytest.mark.long
 def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
-    """From another machine, in the middle of everything; what ended before is still to be had,
-    there too.
+    """Another machine keeps following a job whose leader dies in mid-run.
+
+    Jobs that ended earlier must also remain available from that machine.
     """
     first = grid.found()
     second = grid.join(first)
@@ -287,7 +292,7 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     follower = second.begin("logs", "-f", job)
     follower.lines_until("stdout", "begun")
     until(lambda: gate.seen(second.id), "the second peer works")
-    until(lambda: (first.home / "contacts").exists(), "whom it knows is on disk")
+    until(lambda: (first.home / "contacts").exists(), "the first peer has saved its contacts")
     first.kill()
     gate.open()
     done = follower.finish()
@@ -296,7 +301,7 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     assert second("wait", job).status == 0
     assert second("result", ended).out == "kept\n"
     first.start()
-    until(lambda: state(first, job) == "finished", "who comes back learns it")
+    until(lambda: state(first, job) == "finished", "the restarted peer learns the outcome")
     assert first("result", job).out == f"begun\n{sum(range(400))}\n"
     assert first("result", ended).out == "kept\n"
 
@@ -334,7 +339,8 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
     for name, script in scripts.items():
         done = peer.job(script)
         assert peer.running, (name, peer.log.read_text()[-2000:])
-        # the log had no room left here first: the peer that has it took the job over
+        # If the job's log is the first thing to run out of space, the other peer, which also stores
+        # the log, takes the job over and finishes it.
         if name == "stdout" and done.status == 0:
             assert done.out == ("x" * (1 << 20) + "\n") * 200
             assert state(peer, "last") == "finished"

@@ -1,4 +1,4 @@
-"""grid:// while machines come, go, are cut off and rot."""
+"""Tests grid:// while machines join, leave or are cut off, and while their disks corrupt data."""
 
 from __future__ import annotations
 
@@ -159,7 +159,9 @@ async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(
     await survivor.put({"b": b"b"})
     later = await world.add(5)
     await survivor.put({"c": b"c"})
-    survivor.kill()  # its log ends while the branch waits for the first ones
+    # The catalogue has branched, and this peer dies while the branch is still waiting for the hosts
+    # in `first` to return.
+    survivor.kill()
     await until(lambda: all(host.node.group.replica for host in later))
     for host in first:
         await host.start()
@@ -263,7 +265,7 @@ def rot(path: Path, at: int) -> None:
 async def test_a_file_whose_every_copy_has_rotted_is_pieced_together(
     world: World, autojump_clock, monkeypatch
 ) -> None:
-    # rot leaves no trace
+    # Real bit rot doesn't change a file's ctime, so hide the change that this test makes.
     monkeypatch.setattr(Holdings, "stamp", lambda self, blob: self.copies[blob].stamp)
     hosts, data = await world.add(2), world.rng.randbytes(2 << 20)
     await hosts[0].put({"big": data})
@@ -307,7 +309,7 @@ async def test_whatever_happens_what_was_acknowledged_stays(
 ) -> None:
     rng = random.Random(seed)
     hosts = await world.add(rng.randint(2, 7))
-    # none, all, or all but one
+    # Depending on the seed, no host, every host, or every host but one has only the worker role.
     world.workers = {host.id for host in hosts[seed % 4 // 2 :] if seed % 2}
     kept, removed, calm = {}, [], trio.Event()
 
@@ -356,6 +358,6 @@ async def test_whatever_happens_what_was_acknowledged_stays(
     found = await hosts[0].files()
     assert kept
     assert kept.items() <= found.items()
-    # A known limit: a write that was sent again across a cut counts on both sides, and a removal
-    # undoes only one.
+    # This is a known limitation. A write that is retried across a network split is recorded on both
+    # sides, and a later removal undoes only one of the two records.
     assert not [name for name in removed if name in found and len(dots[name]) == 1]

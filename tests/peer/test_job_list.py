@@ -1,4 +1,4 @@
-"""Which job a user means."""
+"""Tests how a name or a short id that the user types is resolved to a job."""
 
 from __future__ import annotations
 

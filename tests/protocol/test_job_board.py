@@ -1,4 +1,4 @@
-"""News of jobs."""
+"""Tests `JobBoard`, a peer's table of the job announcements that it has received."""
 
 from __future__ import annotations
 
@@ -65,7 +65,8 @@ def test_only_new_announcements_show_that_the_leader_lives() -> None:
     hear(board, 1, 0.0, version=2)
     late_s = limits.JOB_FORGET_S + 5
     hear(board, 1, late_s - 1, version=1)
-    hear(board, 1, late_s, version=2)  # whoever repeats it has it from a leader that may be dead
+    # A repeated announcement doesn't show that the leader is alive, because any peer may relay it.
+    hear(board, 1, late_s, version=2)
     assert board.live(late_s) == []
     hear(board, 1, late_s, version=3)
     assert [known for known, _ in board.live(late_s)] == [job(1)]
@@ -104,7 +105,8 @@ def test_branch_replaces_what_it_was_opened_from_and_is_replaced_by_newer_news_o
     hear(board, 1, 0.0, epoch=2, version=5)
     assert board.hear(job(1), SPEC, on(CHILD, 3, 1), 1.0)
     assert not hear(board, 1, 2.0, epoch=2, version=5)
-    assert hear(board, 1, 3.0, epoch=2, version=6)  # its majority lives
+    # A newer announcement shows that the original group still has its majority.
+    assert hear(board, 1, 3.0, epoch=2, version=6)
     assert not board.hear(job(1), SPEC, on(CHILD, 9, 9), 4.0)
 
 
@@ -130,7 +132,8 @@ def test_outcome_of_another_branch_is_remembered_and_passed_on_once() -> None:
 def test_outcome_that_wins_replaces_the_one_shown_and_the_conflict_stays() -> None:
     board = JobBoard()
     board.hear(job(1), SPEC, on(CHILD, 3, 1, CANCELLED), 0.0)
-    assert not hear(board, 1, 1.0, epoch=2, version=9)  # it goes on elsewhere: no outcome yet
+    # An announcement that the job is still running elsewhere doesn't replace a known outcome.
+    assert not hear(board, 1, 1.0, epoch=2, version=9)
     assert hear(board, 1, 2.0, epoch=2, version=10, state=FINISHED)
     entry = board.get(job(1))
     assert entry is not None
@@ -148,7 +151,8 @@ def test_outcome_of_a_branch_ends_a_job_whose_ancestor_still_runs() -> None:
     assert entry.announcement.branch == CHILD
     assert entry.conflict is None
     assert not hear(board, 1, 2.0, epoch=2, version=10)
-    assert hear(board, 1, 3.0, epoch=2, version=11, state=FINISHED)  # it had not heard
+    # The original leader had not heard of the branch's outcome, and finished the job too.
+    assert hear(board, 1, 3.0, epoch=2, version=11, state=FINISHED)
     assert [conflict.branch for conflict in entry.conflicts] == [CHILD.name]
 
 

@@ -1,4 +1,8 @@
-"""A job's needs are in its spec and its state, and change no byte of a job that has none."""
+"""Tests how a job's needs (the features that it requires of peers) are stored.
+
+They are part of the job's spec and state. A job without needs must be encoded exactly as in release
+871222d.
+"""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ GRANTED = (grant(LEADER, THIEF),)
 
 
 def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Access:
-    """The peer that leads JOB, when THIEF has connected in this role."""
+    """Return the access rules of the peer that leads JOB, after THIEF has connected as `role`."""
     board = JobBoard()
     board.hear(JOB, spec(), announcement(), math.inf)
     parts: Any = SimpleNamespace(
@@ -213,7 +213,8 @@ async def test_a_worker_changes_files_only_for_a_running_job_and_never_views() -
 
 @pytest.mark.parametrize("takeover", [False, True])
 async def test_a_worker_writes_nothing_for_a_job_that_gave_it_no_work(takeover: bool) -> None:
-    access = meeting("worker")  # it has no network: no leader can be asked
+    # This peer has no network, so it can't ask the job's leader about the sender.
+    access = meeting("worker")
     if takeover:
         news = replace(announcement(epoch=2), leader=OTHER.id, leaders=((LEADER.id, 1),))
         assert access.jobs.board.hear(JOB, spec(), news, trio.current_time())

@@ -1,5 +1,6 @@
-"""Bugs put into the product on purpose: the checkers must find each, within 200 seeds of a scenario
-in which it does harm.
+"""Tests the simulation's checkers by deliberately planting bugs in the product.
+
+The checkers must find each bug within 200 seeds of a scenario in which the bug does harm.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ def test_planted_bug_is_caught(bug: str) -> None:
     for seed in range(1, SEEDS + 1):
         with BUGS[bug]():
             planted = world.run(of, seed)
-        if not planted.ok and world.run(of, seed).ok:  # it is the bug that was found
+        # The same seed must pass without the bug, which shows that the bug caused the failure.
+        if not planted.ok and world.run(of, seed).ok:
             return
     pytest.fail(
         f"a product that {bug} ran {SEEDS} worlds of {of.name} without a violation of its own"

@@ -1,5 +1,6 @@
-"""A machine that can't start a job passes it on or waits. The job fails only if it never
-started.
+"""Tests that a machine which can't start a job hands the job to another machine, or waits.
+
+The job may fail for this reason only if it has never started anywhere.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class Story(world.World):
             return await self.ask(host, "wait")
 
     async def finishes(self, host, within_s=120):
-        """The job ends with the output of a serial run. Return the name of its last leader."""
+        """Check that the job ends with a serial run's output. Return its last leader's name."""
         with trio.fail_after(within_s):
             await self._follow(self.job, host)
         shown = await self.ask(host, "show")
@@ -292,7 +293,10 @@ def test_only_the_leader_or_the_submitter_has_a_job_prepared():
 
 @pytest.fixture
 def earlier(monkeypatch):
-    """Have the hosts h1 and up list no features, and fail the test if one is asked to prepare."""
+    """Make all hosts but h0 act like an older release, which announces no features.
+
+    The test fails if such a host is asked to prepare a job.
+    """
     hello, answer = Profile.hello, Readiness.answer
 
     def told(profile):

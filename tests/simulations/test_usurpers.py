@@ -1,5 +1,6 @@
-"""One member lies about who leads a job, or that it is over. The job ends as if it had said
-nothing.
+"""Tests a member that lies about who leads a job, or falsely claims that the job has ended.
+
+The job must end exactly as it would have without the lies.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ async def write(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> N
 
 
 async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> None:
-    if true.leader not in liar.mesh.connected():  # then it could as well win the election
+    # Skip the attack if the liar has lost the leader, because it could then win a real election.
+    if true.leader not in liar.mesh.connected():
         return
     claims = (
         raft.AppendEntries(1, 0, 0, 0),
@@ -100,7 +102,7 @@ async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> 
 
 
 class Usurped(world.World):
-    """The liar lies to everybody for eight seconds, in the midst of which the leader dies."""
+    """A world in which the liar lies to all peers for eight seconds, while the leader dies."""
 
     def __init__(self, lie: Lie, replica: bool, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -130,7 +132,8 @@ class Usurped(world.World):
             peer for peer in peers[1:] if (peer.replicas.get(job) is not None) == self.replica
         )
         peers.remove(liar)
-        for replica in liar.replicas.all():  # a leader that was really elected is believed
+        # Keep the liar out of elections, because its claims would be true if it were elected.
+        for replica in liar.replicas.all():
             replica.raft.may_stand = lambda: False  # type: ignore[method-assign]
         held = {peer: peer.replicas.all() for peer in peers}
         entry, handle = liar.board.get(job), liar.router._handle

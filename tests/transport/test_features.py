@@ -1,5 +1,6 @@
-"""A hello lists its sender's features, and releases with and without that list understand each
-other.
+"""Tests the list of features in a hello, which is the first message on a connection.
+
+Releases that send the list and releases that don't must understand each other.
 """
 
 import msgspec

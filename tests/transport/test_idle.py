@@ -1,4 +1,6 @@
-"""Connections that nobody needs stay until they were silent for long; who the neighbours are."""
+"""Tests that unneeded connections are closed only after a long silence, and that both ends of a
+connection know whether they are neighbours.
+"""
 
 from __future__ import annotations
 

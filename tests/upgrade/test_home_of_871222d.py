@@ -1,4 +1,4 @@
-"""A home that 871222d made opens whole."""
+"""Tests that a peer's data folder from release 871222d opens with nothing lost."""
 
 import pytest
 

@@ -1,7 +1,8 @@
-"""Pickles that cross machines keep the names and the bytes that they had in 871222d.
+"""Tests that pickles sent between machines keep the names and bytes of release 871222d.
 
-Workers of that release load them, and a replay and `--verify` compare their hashes. The bytes of
-pickles that hold code depend on Python's compiler, so `test_rolling_upgrade.py` compares those.
+Workers of that release must be able to load these pickles. The bytes matter too, because their
+hashes are compared when a script is run again after a failure, and by `--verify`. Pickles that hold
+code depend on Python's compiler, so `test_rolling_upgrade.py` compares those instead.
 """
 
 import pickle

@@ -1,9 +1,11 @@
-"""The common interface of the engines.
+"""The common interface of the engines, which are the parallel frameworks that are compared.
 
-An engine lives in a process of its own (host.py), under a keeper (keeper.py). It has the calls of
-`work.Calls`, can be started and stopped, and measures a row. Rules: settings are what the engine's
-own documentation advises for one machine; where its users must choose (a chunk size, scatter), the
-adapter has the best choice we know and says so.
+Each engine runs in a process of its own (host.py), under a supervising process (keeper.py). An
+engine implements the methods of `work.Calls`, can be started and stopped, and measures a row, which
+is one workload in the report's table.
+
+Each engine uses the settings that its own documentation advises for one machine. Where users must
+make a choice, such as a chunk size, the adapter makes the best choice we know and documents it.
 """
 
 from __future__ import annotations
@@ -22,20 +24,22 @@ from benchmarks.rivals import processes, work
 ROOT = Path(__file__).resolve().parents[3]
 COLD_S = 120.0
 IDLE_S = 3.0
-"""How long nothing is asked of an engine before its memory is looked at."""
+"""The time for which an engine is left idle before its memory is measured."""
 CALLS = frozenset({"round_trip", "submits", "map_integers", "efficiency"})
 SHAPES = frozenset({"executor_submits", "small_maps"})
-"""These are measured only beside the standard pool, whose interface they use."""
+"""The workloads that use the interface of the standard library's process pool. They are measured
+only for the comparison with that pool.
+"""
 BYTES = frozenset({"array", "results"})
 ALL = CALLS | BYTES | {"words", "cold", "memory", "killed"}
 
 
 class Unsupported(Exception):
-    """This engine has nothing of the kind, or isn't asked."""
+    """The engine lacks the feature that a workload needs, or is excluded from the workload."""
 
 
 def version(package: str) -> str:
-    """As installed, or ""."""
+    """Return the installed version of `package`, or "" if it is not installed."""
     try:
         return importlib.metadata.version(package)
     except importlib.metadata.PackageNotFoundError:
@@ -43,8 +47,10 @@ def version(package: str) -> str:
 
 
 class Engine(work.Calls):
-    """A rival. `modules` must be there for it to be installed; `packages` are told in the
-    report.
+    """A framework that is benchmarked.
+
+    The engine counts as installed if all its `modules` exist. The report lists the versions of its
+    `packages`.
     """
 
     name: ClassVar[str]
@@ -60,39 +66,39 @@ class Engine(work.Calls):
 
     @classmethod
     def installed(cls) -> bool:
-        """All it needs can be imported (nothing is imported to find out)."""
+        """Return True if all required modules exist, without importing them."""
         return all(importlib.util.find_spec(module) is not None for module in cls.modules)
 
     @classmethod
     def versions(cls) -> dict[str, str]:
-        """Of the packages that make it."""
+        """Return the version of each of the engine's packages."""
         return {package: version(package) for package in cls.packages}
 
     # ---- life ----
 
     def start(self) -> None:
-        """Be ready to take calls."""
+        """Start the engine, and return when it is ready for calls."""
 
     def stop(self) -> None:
-        """End all processes. What is left the keeper ends."""
+        """End the engine's processes. The supervising process kills any that remain."""
 
     def start_many(self, nodes: int, slots: int) -> None:
-        """Start with so many nodes of so many workers each."""
+        """Start the engine with `nodes` nodes, each of which has `slots` workers."""
         raise Unsupported("not asked")
 
     def ensure(self) -> None:
-        """Start unless started."""
+        """Start the engine unless it is already running."""
         if not self.started:
             self.start()
             self.started = True
 
     def restart(self) -> None:
-        """Stop whatever there is; start again."""
+        """Stop the engine if it is running, and start it again."""
         self.close()
         self.ensure()
 
     def close(self) -> None:
-        """Stop if started."""
+        """Stop the engine if it is running."""
         if self.started:
             self.started = False
             self.stop()
@@ -100,7 +106,11 @@ class Engine(work.Calls):
     # ---- rows ----
 
     def values(self, row: str, measure: str, params: dict[str, Any]) -> work.Values:
-        """Measure one row. Raises Unsupported; anything else is the engine's failure."""
+        """Measure one workload.
+
+        Raises Unsupported if the workload doesn't apply. Any other exception counts as a failure of
+        the engine.
+        """
         special = getattr(self, f"measure_{measure}", None)
         if special is not None:
             found: work.Values = special(**params)
@@ -109,7 +119,7 @@ class Engine(work.Calls):
         return work.MEASURES[measure](self, **params)
 
     def measure_cold(self) -> work.Values:
-        """From the start of a fresh Python to the first result."""
+        """Measure the time from the start of a new Python process to the first result."""
         command = [
             sys.executable,
             "-m",
@@ -121,8 +131,9 @@ class Engine(work.Calls):
         return {"s": timed_line(command, "first")}
 
     def measure_memory(self) -> work.Values:
-        """All processes of the idle engine, its user's own included; daemons are our keeper's
-        children.
+        """Measure the memory of all processes of the idle engine, including the calling process.
+
+        Daemons are counted too, because they become children of the supervising process.
         """
         self.ensure()
         work.warm(self)
@@ -131,7 +142,10 @@ class Engine(work.Calls):
         return {"engine_mb": processes.pss_mb(*pids), "processes": len(pids)}
 
     def measure_killed(self, **params: Any) -> work.Values:
-        """As its users have it by default; where that fails, with the retries that it offers."""
+        """Measure the recovery from a killed worker.
+
+        The engine's default settings are tried first. If they fail, its retries are turned on.
+        """
         self.ensure()
         try:
             return work.killed(self, **params)
@@ -144,7 +158,7 @@ class Engine(work.Calls):
         return {**work.killed(self, **params), "by_default": f"fails: {failed}"}
 
     def measure_many_workers(self, *, nodes: int, slots: int, **params: Any) -> work.Values:
-        """Warm, for a start: its processes exist before we count."""
+        """Measure an engine with many workers. Its processes are started before timing begins."""
         self.close()
         self.start_many(nodes, slots)
         self.started = True
@@ -154,8 +168,8 @@ class Engine(work.Calls):
 
 
 def environment() -> dict[str, str]:
-    """For processes that must import what we import, and find the programs that engines install
-    beside Python.
+    """Return environment variables with which a child process can import the same modules as this
+    process, and can find the programs that engines install beside Python.
     """
     path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH", "")]))
     programs = os.pathsep.join(
@@ -167,9 +181,7 @@ def environment() -> dict[str, str]:
 def timed_line(
     command: list[str], wanted: str, env: dict[str, str] | None = None, cwd: str | None = None
 ) -> float:
-    """Start a command; return the seconds until it printed a line with `wanted`. It is waited
-    for.
-    """
+    """Run a command to its end, and return the seconds until it printed a line with `wanted`."""
     began = time.perf_counter()
     process = subprocess.Popen(
         command,

@@ -1,5 +1,7 @@
-"""Parsl: python apps on its high-throughput executor, one manager on this machine, batches cut by
-hand.
+"""The benchmark's adapter for Parsl.
+
+It runs Python apps on Parsl's high-throughput executor, with one manager on this machine. The
+adapter itself divides the work into batches.
 """
 
 from __future__ import annotations

@@ -10,7 +10,9 @@ from benchmarks.rivals import work
 from benchmarks.rivals.engines.base import ALL, SHAPES, Engine
 
 CHUNKS = ((10_000, 1.0), (1_000, 1.0), (1, 0.02))
-"""Chunk sizes tried for a million integers, and which part of them: one by one takes minutes."""
+"""The chunk sizes that are tried for a map over a million integers, each with the fraction of the
+integers that is used. A chunk size of 1 gets only a small fraction, because all would take minutes.
+"""
 
 
 class ProcessPool(Engine):

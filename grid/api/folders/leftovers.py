@@ -81,7 +81,9 @@ class _Copy:
     path: str
     """The temporary file that holds the received bytes, each at its original offset."""
     call: int
-    """The number of the call whose results included the file's last change."""
+    """The number of the call whose results included the file's last change. The script's calls to
+    the grid, such as `grid.map`, are numbered in order.
+    """
     named: Ranges = ()
     """The byte ranges that results have stated, with or without their data."""
     arrived: Ranges = ()
@@ -215,7 +217,11 @@ class Leftovers:
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
 
     def _remaining(self, below: str = "") -> list[_Copy]:
-        """Apply tasks' removals to the copies at or below the name `below`, and return the rest."""
+        """Mark the copies that tasks have removed, and return the copies that are left.
+
+        If `below` is given, only the file of that name, or the files in that folder, are
+        considered.
+        """
         with self._lock:
             start = below and f"{below}/"
             names = (
@@ -236,7 +242,7 @@ class Leftovers:
             return [copy for copy in copies if not copy.removed]
 
     def _is_removed(self, name: str, call: int, changed_ns: int = 0) -> bool:
-        """Return True if a task has removed `name` or a folder around it.
+        """Return True if a task has removed `name` or a folder that contains it.
 
         A removal counts only if it came from call number `call` or a later one, and if it was
         reported after the time `changed_ns`.
@@ -266,9 +272,7 @@ class Leftovers:
         return not held and self._is_removed(name, call, changed_ns)
 
     def remove(self, name: str) -> None:
-        """Mark all copies at or below `name` as removed, because the script has removed that
-        name.
-        """
+        """Mark all copies at or below `name` as removed, because the script has removed `name`."""
         for copy in self._remaining(name):
             copy.removed = True
             # Warn, because the script may have read the file before removing it, and assumed that
@@ -281,9 +285,7 @@ class Leftovers:
                 )
 
     def names(self, below: str = "") -> list[str]:
-        """Return the names of the files that weren't removed, optionally only at or below
-        `below`.
-        """
+        """Return the names of the remaining files. `below` selects a single file or folder."""
         return [copy.version.name for copy in self._remaining(below)]
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:

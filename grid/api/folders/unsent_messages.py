@@ -31,7 +31,7 @@ def error(path: str, setup: wire.Setup) -> GridError:
 def is_session(setup: wire.Setup) -> bool:
     """Return True if the job was started by `grid.connect`, and so has no script.
 
-    The peer gives such a job the placeholder script name "session".
+    The peer (the grid's daemon) gives such a job the placeholder script name "session".
     """
     return os.path.basename(setup.script) == "session"
 
@@ -54,8 +54,8 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
 def explain(error: BaseException, setup: wire.Setup) -> None:
     """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
     if not setup.script or not setup.peer.strip("0"):
-        # Without a script or a real peer id, the job runs in the user's own folders, where no file
-        # can be missing because it wasn't sent.
+        # A job without a script or a real peer id runs directly in the user's own folders. Nothing
+        # had to be sent, so advice about sending files would be wrong.
         return
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())

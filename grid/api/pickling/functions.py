@@ -22,9 +22,7 @@ from grid.api.pickling.unsendable import explain
 from grid.ipc.wire import Buffer
 
 MARK = 0x67
-"""The first byte of a function that is sent with states. A plain pickle begins with 0x80
-instead.
-"""
+"""The first byte of a function that is sent with states. A plain pickle begins with 0x80."""
 HEAD = struct.Struct("<BQ")
 """The header, which holds MARK and the length of the states' pickle."""
 States: TypeAlias = Mapping[str, Any]
@@ -46,9 +44,7 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
 
 
 def load_function(data: Buffer) -> Callable[..., Any]:
-    """Load a callable without applying its states. Errors from the imports that it needs
-    propagate.
-    """
+    """Load a callable without applying its states. Import errors are propagated."""
     function: Callable[..., Any] = pickle.loads(unwrap(data)[1])
     main_module.complete_if_needed()
     return function

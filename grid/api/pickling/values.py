@@ -75,8 +75,8 @@ class BlobRead(str):
     """The hexadecimal name of a blob, with details of how a task will read the blob."""
 
     read: tuple[str, int, bool, tuple[str, ...]]
-    """The fields of a `wire.Read` without the task's index: the name, and the `size`, `whole` and
-    `holders` arguments of `note_read`.
+    """The tuple `(name, size, whole, holders)`, with the meanings that `note_read` gives them.
+    These values are later sent in a `wire.Read` message.
     """
     prefetch: bool
     """True if the blob must be on the worker's machine before the task starts."""
@@ -141,8 +141,8 @@ def is_large(value: Any) -> bool:
 class _PlainPickler(pickle.Pickler):
     """The standard pickler, except that it rejects exceptions and `object()` sentinels.
 
-    It would lose an exception's traceback and a sentinel's identity, so `CloudPickler` handles
-    those.
+    The standard pickler would lose an exception's traceback and a sentinel's identity, so such
+    values are left to `CloudPickler`.
     """
 
     saw_instances = False

@@ -55,8 +55,9 @@ class Functions:
     def define(self, function: Callable[..., Any], given: tuple[Any, ...] = ()) -> Defined:
         """Pickle `function`, and send it unless the same bytes were sent before.
 
-        `given` holds collections of the arguments that the function will get, as far as they are
-        known. They are used to warn about changes that a task makes and its caller won't see.
+        `given` holds the iterables from which the function's arguments will come, such as those
+        passed to `map`. They help to detect a task that changes an object which its caller still
+        uses. Such a change needs a warning, because the caller won't see it.
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
@@ -84,9 +85,7 @@ class Functions:
         return Defined(number, refs, states[DEFINITIONS.name])
 
     def forget(self) -> None:
-        """Forget which functions were sent, so that the peer may drop them. Later calls resend
-        them.
-        """
+        """Forget the sent functions, so that the peer may drop them. Later calls resend them."""
         self._numbers.clear()
 
 

@@ -42,9 +42,9 @@ STALL_S = 0.1
 deadlock, because the input iterator may itself be waiting for that segment's results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
-"""Results of these types may stay in memory until their whole segment has been read. The stage
-drops its reference to any other result as it yields the result, so that the result is freed as soon
-as the caller is done with it.
+"""The result types that the stage may keep in memory until their whole segment has been read. For
+any other type, the stage drops its reference when it yields the result, so that the result is freed
+as soon as the caller is done with it.
 """
 PAGE_BYTES = 512 << 10
 """The size at which a page of small segments is sent. It is well below `wire.INLINE_BYTES_MAX`, so
@@ -81,9 +81,7 @@ class Arrived(NamedTuple):
 
 
 class MapStage(Stage):
-    """The tasks of one call of `map`. `feed.py` adds the items, and `results` yields the
-    results.
-    """
+    """The tasks of one `map`. `feed.py` adds the items, and `results` yields the results."""
 
     def __init__(
         self,
@@ -147,9 +145,7 @@ class MapStage(Stage):
         return not self._writer.count
 
     def add(self, item: Any) -> None:
-        """Pickle and add one item, and send a page if one is due. Pickling errors are
-        propagated.
-        """
+        """Pickle and add one item, and send a page if one is due. Pickling errors propagate."""
         with self._lock:
             writer, cuts = self._writer, self._cuts
             before = writer.size
@@ -396,7 +392,7 @@ class MapStage(Stage):
         if not ready:
             left_s = None if deadline is None else deadline - time.monotonic()
             if not self.session.wait(self.changed, lambda: ready or self.over, left_s):
-                raise TimeoutError(f"no result of {self.name} in time")
+                raise TimeoutError(f"no result of {self.name} arrived in time")
         with self.changed:
             if not ready:
                 return None

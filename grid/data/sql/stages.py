@@ -145,9 +145,9 @@ class Cutter:
         """Replace a broadcast join with a join whose two sides are both shuffled by key.
 
         A broadcast join gives every task the whole small side. Some joins, such as a LEFT join,
-        also emit unmatched rows of that side. They can't be broadcast, because each task would emit
-        those rows. Such a join guarantees neither an order nor a partitioning, so the replacement
-        doesn't affect the operators above.
+        also emit the unmatched rows of that side. These joins can't use a broadcast, because every
+        task would emit those rows. They guarantee neither an order nor a partitioning of their
+        output, so replacing them doesn't affect the operators above.
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)

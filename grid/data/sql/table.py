@@ -54,9 +54,7 @@ def parts_of(file: File) -> tuple[str, ...]:
 
 
 def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
-    """Return the columns that folder names such as `year=2024` define, with a value for each
-    file.
-    """
+    """Return the columns that folder names such as `year=2024` define, with one value per file."""
     rows = [
         dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:])
         for file in files

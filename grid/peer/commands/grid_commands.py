@@ -107,9 +107,9 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # A machine with which contact was lost is shown as "gone", with two exceptions. It may
-            # just have answered. Or another listed machine may have the same name, which suggests
-            # that the lost machine has rejoined with a new identity.
+            # A machine with which contact was lost is shown as "gone", with two exceptions. The
+            # first is a machine that has just answered. The second is a machine whose name another
+            # listed machine has, which suggests that it has rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"
                 if peer in rows
@@ -136,8 +136,8 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
                 finding
             )
-        # Removed jobs are left out rather than shown as removed. Only their leaders were asked, so
-        # another machine may still have a copy of such a job.
+        # Removed jobs are left out rather than shown as removed. Only the jobs' leaders were asked,
+        # so "removed" could be wrong: another machine may still have a copy.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {

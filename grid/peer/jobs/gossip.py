@@ -49,7 +49,7 @@ FIRST_CHECK_S: Final = 1 / 16
 `NEIGHBOUR_CHECK_S`, so a new peer finds neighbours quickly.
 """
 RECHOOSE_S: Final = 60.0
-"""The random neighbours are chosen again this often, so that a badly connected graph doesn't
+"""The interval at which new random neighbours are chosen, so that a badly connected graph doesn't
 last.
 """
 CORRECTED_MAX: Final = 1_024

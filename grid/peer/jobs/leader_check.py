@@ -44,8 +44,9 @@ claims are dropped, which is safe because leaders repeat their announcements.
 ROUNDS_MAX: Final = 3
 """The maximum number of times that the witnesses are asked about one claim.
 
-A witness may object only because it has not heard of an election yet. This peer must then ask again
-by itself, because a claim that also announces the job's end is not sent a second time.
+A witness may object only because it has not heard of an election yet. This peer can't wait for the
+claimant to repeat the claim, because a claim that also announces the job's end is sent only once.
+This peer therefore asks the witnesses again.
 """
 AGAIN_S: Final = 1.0
 """The pause between two rounds of asking the witnesses."""

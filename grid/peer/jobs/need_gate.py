@@ -1,4 +1,4 @@
-"""Pauses a script at its first use of a feature, until peers that lack it have left the job.
+"""Pauses a script at its first use of a feature, until the peers without it leave the job.
 
 Peers of different releases work together in one grid, and each announces the optional features that
 it supports. A job may start on all of them and only later use a feature that some lack. Such a
@@ -148,7 +148,7 @@ class NeedGate:
                 )
 
     def _exclude(self, feature: str) -> None:
-        """Record the need, take tasks back from helpers that lack it, and notify all helpers."""
+        """Record the need, take tasks back from helpers without the feature, and notify helpers."""
         self._table.add(self.run.spec, [feature])
         message = Needs(self.run.job, self._table.of(self.run.spec))
         for peer in self._helpers.scheduler.claims.peers():

@@ -50,15 +50,18 @@ INCOMPATIBLE: Final = "incompatible"
 """The state in `grid status` of a running machine whose protocol version differs from ours."""
 FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
-"""The time that an unconnected machine has to report its version. A user is waiting meanwhile."""
+"""The timeout for asking an unconnected machine for its version. It is short because a user is
+waiting.
+"""
 ASKED_MAX: Final = 1_000
 """The most machines that are asked for their versions. `grid status` lists no more than this."""
 REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
 CALLERS_REPORTED_MAX: Final = 8
-"""The number of addresses of incompatible incoming connections that are logged within
-`REPORT_AGAIN_S`. It is low because anyone can open such a connection.
+"""The most addresses that are logged within `REPORT_AGAIN_S` for connecting with an incompatible
+protocol. The limit is low because anyone can open such a connection, and could otherwise flood the
+log.
 """
 
 
@@ -74,8 +77,8 @@ def read_any_info(info: bytes) -> dict[str, Any]:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A later release also sends the old format, if it still believes that this machine runs
-        # 19180a6. The sender is then not an old machine, so its row must not be marked as
+        # A peer of a later release also sends the old format if it still believes that this machine
+        # runs 19180a6. Such a sender is not itself old, so its row must not be marked as
         # incompatible.
         if version != release.UNNUMBERED:
             raise
@@ -138,9 +141,7 @@ class Releases:
         return outdated
 
     async def outdated(self) -> list[dict[str, Any]]:
-        """Return the machines that should be updated, asking the unconnected ones for their
-        versions.
-        """
+        """Return the machines that need an update. Unconnected ones are asked for their version."""
         hellos = {peer: hello for peer in self.mesh.connected() if (hello := self.mesh.hello(peer))}
         rows = {peer: {"id": peer.hex()} | row(hello.name) for peer, hello in hellos.items()}
 

@@ -121,9 +121,7 @@ class Readiness:
         return record.answer
 
     def is_in_doubt(self, job: JobId) -> bool:
-        """Return True if the last attempt to start the job failed, or the first trial is
-        unfinished.
-        """
+        """Return True if the job's last start here failed, or its first trial is unfinished."""
         return job in self._records and self._records[job].answer != READY
 
     def failed(self, job: JobId, reason: str) -> None:

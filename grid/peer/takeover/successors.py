@@ -48,8 +48,8 @@ ANSWER_S: Final = 2.0
 prepares the job in the background.
 """
 SILENT_S: Final = 10.0
-"""A connected peer that doesn't answer counts as preparing for this long. The peer may be busy, or
-may not have heard of the job yet.
+"""The time for which a connected peer that doesn't answer is assumed to be preparing the job. The
+peer may be busy, or may not have heard of the job yet.
 """
 OBSERVE_S: Final = limits.LEASE_S
 """The delay before we infer the readiness of a peer that can't be asked. If such a peer can't run
@@ -57,7 +57,9 @@ the job, it will have told the leader within this time. If the peer only gave up
 was leaving the grid, it will have disconnected within this time.
 """
 VOTERS_FIRST_S: Final = 10.0
-"""Outsiders are not asked for this long, provided that some voter is still preparing."""
+"""The time at the start of a search during which only voters are asked, provided that some voter is
+still preparing.
+"""
 OUTSIDERS_MAX: Final = 8
 """The number of outsiders that are asked in one round. The limit keeps a large grid from installing
 a job's packages everywhere at once.
@@ -65,14 +67,14 @@ a job's packages everywhere at once.
 RECRUIT_S: Final = 15.0
 """If a ready outsider has not become a voter in this time, the next ready outsider is tried."""
 WIDEN_S: Final = 30.0
-"""A search that has run out of peers connects to more members of the grid this often."""
+"""The interval at which a search that has run out of peers connects to more members of the grid."""
 REASONS_MAX: Final = 5
 """The user is shown at most this many different reasons why machines can't start a job."""
 
 
 @dataclass(frozen=True)
 class Candidates:
-    """The peer's registry of jobs, connections and access rules, as a search needs them."""
+    """The parts of this peer that a search uses: its jobs, connections and access rules."""
 
     jobs: JobRegistry
     mesh: Mesh
@@ -101,7 +103,8 @@ class Search:
     ) -> None:
         """Start a search for the job of `replica`.
 
-        `observed` infers the readiness of a peer that can't be asked, or returns None if it can't.
+        `observed` returns the inferred readiness of a peer that can't be asked, or None if nothing
+        is known about that peer.
         """
         self.answers: dict[PeerId, Prepared | None] = {}
         """The latest answer of each peer that was asked, or None if the peer is silent or

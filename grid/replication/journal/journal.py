@@ -50,8 +50,8 @@ RETRY_S: Final = 1.0
 log = logging.getLogger(__name__)
 
 FaultHook = Callable[[str], None]
-"""A function that is called with the name of each step of a write, so that tests can crash
-there.
+"""A function that is called with the name of each step of a write, so that tests can simulate a
+crash at that step.
 """
 
 

@@ -94,9 +94,7 @@ class FollowerRole(RaftBase):
         self._send(Point.SEND_APPEND_REPLY, sender, reply)
 
     def _install_snapshot(self, sender: NodeId, message: InstallSnapshot) -> None:
-        """Receive one chunk of the leader's snapshot, and install the snapshot once it is
-        complete.
-        """
+        """Receive one chunk of the leader's snapshot, and install the snapshot if it is whole."""
         if message.index <= self.commit or self.log.term_at(message.index) == message.last_term:
             # This member already has everything that the snapshot covers. It commits those entries
             # and keeps the later ones.

@@ -1,6 +1,7 @@
 """Gives a job's tasks to other peers, its *helpers*, and receives their results.
 
-All of this runs on the job's leader. The helpers' side is in `grid.worker.stealing`.
+All of this runs on the job's leader, which is the peer that runs the job's script. The helpers'
+side is in `grid.worker.stealing`.
 
 - `helpers.py` answers the helpers' messages and connects the other files. Read it first.
 - `completions.py` receives results and failures, and acknowledges them.
@@ -8,5 +9,5 @@ All of this runs on the job's leader. The helpers' side is in `grid.worker.steal
 - `referrals.py` chooses the busy helpers that an idle peer should ask for tasks.
 - `reclaim.py` takes queued tasks back when the leader itself is idle.
 - `locality.py` and `placement.py` send tasks to the peers that have their data.
-- `remote_calls.py` serves tasks that make calls themselves while they run on a helper.
+- `remote_calls.py` serves tasks on helpers that submit further tasks, as with a nested `grid.map`.
 """

@@ -1,4 +1,4 @@
-"""Serves tasks that run on other peers and make calls themselves, such as a task that calls `map`.
+"""Serves tasks that run on other peers and submit further tasks, such as by calling `grid.map`.
 
 The job's *leader* is the peer that runs its script, and the other peers that run its tasks are
 *helpers*. Only the leader can open a stage, which is the set of tasks of one `map` or of one

@@ -1,4 +1,4 @@
-"""Tracks which tasks each helper was granted, so that the job's leader can ignore other reports.
+"""Tracks each helper's granted tasks, so that the leader can ignore its reports on other tasks.
 
 A *helper* is a peer that runs tasks for the leader, and a *grant* is a signed handover of tasks. In
 its heartbeats, a helper *claims* (lists) the tasks that it holds. It may claim a task or report the
@@ -27,8 +27,9 @@ from grid.protocol.messages import Ranges
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3
-"""A helper must drop tasks that it has claimed without a grant in this many heartbeats in a row.
-The helper gets this much time because its chains of grants may arrive late after a reconnection.
+"""The number of consecutive heartbeats in which a helper may claim tasks without a known grant
+before it must drop them. The helper gets this much time because its chains of grants may arrive
+late after a reconnection.
 """
 
 Held = Sequence[tuple[int, Ranges]]

@@ -106,8 +106,8 @@ class Assignment:
     def _take(self, peer: PeerId, steal: Steal) -> list[TaskRange]:
         """Remove a helper's next tasks from the queues, and return them.
 
-        Its checks come first, and then new tasks. If there are neither, it gets second runs of
-        tasks that are late on other peers.
+        The helper's checks come first, and then new tasks. If there are neither, the helper gets
+        tasks that are overdue on other peers, and runs them in parallel with those peers.
         """
         speculator, due = self._speculator, self._validator.due[peer]
         works: list[TaskRange] = []
@@ -148,9 +148,7 @@ class Assignment:
                     self._scheduler.run_again(TaskRange(stage, *part))
 
     def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
-        """Yield the ranges of new tasks that the peer may start, each with the queue that holds
-        it.
-        """
+        """Yield the ranges of new tasks that the peer may start, each with its queue."""
         for stage in self._queue.stages():
             if self._scheduler.ledger.stage(stage).options.fits(
                 frozenset(steal.tags), steal.memory_bytes
@@ -202,9 +200,7 @@ class Assignment:
         return shortage
 
     def _shortages(self) -> Iterator[str]:
-        """Yield a sentence for each stage that lacks a suitable machine, and report overdue
-        checks.
-        """
+        """Yield a sentence for each stage without a suitable machine. Report overdue checks."""
         for stage in list(self._scheduler.ledger.live):
             ballots = self._validator.ballots.setdefault(stage.index, {}).values()
             able = self.verifier.conditions(stage).able if self._queue.count(stage.index) else None

@@ -11,7 +11,7 @@ Some tasks can't be checked by comparing two runs. They run unchecked, and only 
 which are the leader and the machines of the job's owner. This applies to:
 
 - impure tasks, which must not run twice;
-- tasks that make calls themselves, such as a task that calls `map`;
+- tasks that submit further tasks, for example by calling `grid.map`;
 - under `quorum:N`, tasks whose results differ even between honest machines.
 """
 
@@ -71,9 +71,7 @@ class Members:
 
 
 class Verifier:
-    """Checks the results of one job. It calls `on_change` when there may be new work to hand
-    out.
-    """
+    """Checks one job's results, and calls `on_change` when there may be new work to hand out."""
 
     def __init__(
         self,
@@ -86,10 +84,10 @@ class Verifier:
         scheduler = context.scheduler
         self.account = account
         self.nesting: set[int] = set()
-        """The stages whose tasks make calls themselves. Only own machines may run these tasks, for
-        two reasons. First, two runs of such a task would each open their own stage, so they can't
-        be compared. Second, a helper could use a call to run any code on the machines that check
-        the helper.
+        """The stages whose tasks submit further tasks. Only own machines may run these stages, for
+        two reasons. First, two runs of such a task would each open their own stage, so the runs
+        can't be compared. Second, a helper could submit a task with any code it likes, and that
+        code would run on the machines that check the helper.
         """
         self._on_change = on_change
         self._began_s = trio.current_time()
@@ -224,9 +222,7 @@ class Verifier:
     def failure(
         self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
     ) -> None:
-        """Take a task's failure on `peer` as a vote. Raises RefusedError if there is no such
-        task.
-        """
+        """Count a task's failure on `peer` as a vote. Raises RefusedError for an unknown task."""
         stage = self._stage(function, TaskRange(index, failure.index, failure.index + 1))
         if failure.index not in stage.settled:
             self._take(
@@ -240,9 +236,7 @@ class Verifier:
             )
 
     def _stage(self, function: bytes, work: TaskRange) -> StageState:
-        """Return the stage of `work`. Raises RefusedError unless the stage has declared those
-        tasks.
-        """
+        """Return the stage of `work`. Raises RefusedError if the stage has no such tasks."""
         stage = self._scheduler.ledger.stage(work.stage)
         if function != stage.function or not 0 <= work.lo < work.hi <= stage.declared:
             raise RefusedError(f"stage {work.stage} has no such tasks: [{work.lo}, {work.hi})")
@@ -262,9 +256,7 @@ class Verifier:
         return segment_name(segment.first, held.digest)
 
     def _signed(self, peer: PeerId, receipt: Receipt, signed: Sequence[bytes]) -> Signed:
-        """Return the signed receipt. Raises RefusedError if a helper's signature doesn't match
-        it.
-        """
+        """Return the signed receipt. Raises RefusedError if a helper's signature is invalid."""
         if peer == self._scheduler.me:
             return sign(receipt, RECEIPT_DOMAIN, self._members.identity)
         proof = Signed(codec.encode(receipt), *signed)
@@ -275,9 +267,7 @@ class Verifier:
         return proof
 
     def _take(self, peer: PeerId, stage: StageState, votes: dict[int, Vote]) -> None:
-        """Count one peer's votes, which are keyed by task, and settle the tasks that they
-        decide.
-        """
+        """Count one peer's votes, keyed by task, and settle the tasks that they decide."""
         self.account.counts["runs"] += len(votes)
         self._scheduler.tallies[peer].executed += len(votes)
         ballots = self.validator.ballots.setdefault(stage.index, {})

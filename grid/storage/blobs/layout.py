@@ -24,9 +24,9 @@ from grid.storage.blobs.disk import Disk
 SHARDS = tuple(f"{number:02x}" for number in range(256))
 """The names of the blob folders, one for each value of a hash's first byte.
 
-With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed.
-A temporary grid deletes its store when it ends, and deleting 256 folders takes a second on some
-disks.
+With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed,
+because a temporary grid deletes its store when it ends, and deleting all 256 folders would take a
+second on some disks.
 """
 
 

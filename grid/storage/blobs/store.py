@@ -464,9 +464,7 @@ class BlobStore:
             entry.durable = True
 
     async def _ensure_own_file(self, blob: BlobId) -> bool:
-        """Make sure that a blob has a file of its own. Return False if the blob is absent or
-        damaged.
-        """
+        """Give a blob a file of its own. Return False if the blob is absent or damaged."""
         entry = self._entries.get(blob)
         if entry is None or not entry.small:
             return entry is not None
@@ -510,9 +508,7 @@ class BlobStore:
             return None
 
     def _record_check(self, blob: BlobId, entry: _Entry, stamp: int | None) -> None:
-        """Apply a result of `_hash_now`: record the mtime of a good file, or delete a damaged
-        blob.
-        """
+        """Apply a result of `_hash_now`: record a good file's mtime, or delete a damaged blob."""
         if stamp is not None:
             entry.stamp = stamp
         elif self._entries.get(blob) is entry:

@@ -165,8 +165,10 @@ class Writer:
         return True
 
     def _whole(self, durable: bool) -> BlobId:
-        """Return the hash of the whole file. If it is correct, make the file read-only, and flush
-        it if `durable` is true.
+        """Return the hash of the whole file.
+
+        If the hash is correct, the file is made read-only, and is also flushed if `durable` is
+        true.
         """
         found = hash_file(self._disk, self._path)
         if found == self.blob:

@@ -152,8 +152,8 @@ class Loader:
         try:
             view = serialize.map_file(run.path)
         except (FileNotFoundError, PermissionError, ProcessLookupError):
-            # The shared memory vanished because the script's process was killed. Exit instead of
-            # raising, so that the task is retried and not blamed for the error.
+            # Shared memory vanishes if the script's process is killed. In that case, exit instead
+            # of raising, so that the task is retried and not blamed for the error.
             if run.shared:
                 os._exit(1)
             raise

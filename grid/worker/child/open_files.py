@@ -37,8 +37,9 @@ class OpenFiles:
             outside_writes.current.note(call.path("file"))
 
     def flush(self) -> None:
-        """Flush all open files. Errors are ignored, because a task sees them when it closes the
-        file.
+        """Flush all open files.
+
+        Errors are ignored here. A task that closes the file itself will get the error then.
         """
         for stream in list(self.files):
             if stream.closed:

@@ -41,8 +41,9 @@ POLLED_SETTERS = (
     "warnings.filterwarnings",
     "warnings.resetwarnings",
 )
-"""The setters that are patched only in workers. The process that runs the script instead compares
-these settings at each call to the `grid` API, which would be too slow for a worker.
+"""The functions that change a setting and are patched only in workers. The script's process doesn't
+need the patches, because it checks these settings for changes at each call to the `grid` API.
+Checking after every task would be too slow for a worker.
 """
 STARTERS = ("threading.Thread.start", "subprocess.Popen._execute_child")
 """The functions that start threads or programs. `finish` runs after a task that calls one."""
@@ -76,9 +77,7 @@ class Tidy:
         return not (self._prints.installed and PROCESS.is_unchanged)
 
     def put_right(self) -> None:
-        """Undo the changes that tasks have made. Raises an exception if a change can't be
-        undone.
-        """
+        """Undo the tasks' changes. Raises an exception if a change can't be undone."""
         self._prints.install()
         PROCESS.restore()
 

@@ -112,9 +112,7 @@ class Cgroup:
         return self._acknowledged > before
 
     def remove(self) -> bool:
-        """Try to remove the cgroup, and return True if it is gone. Its processes must exit
-        first.
-        """
+        """Try to remove the cgroup, which must have no processes. Return True if it is gone."""
         with suppress(OSError):
             self.folder.rmdir()
         return not self.folder.exists()

@@ -257,9 +257,7 @@ class GrantIntake:
 
 
 def _runs(worker: WorkerHandle, stage: int, lo: int, hi: int) -> bool:
-    """Return True if one of the worker's unfinished bundles (batches of tasks) overlaps [lo,
-    hi).
-    """
+    """Return True if a batch that the worker has not finished overlaps the tasks [lo, hi)."""
     return any(
         bundle.stage == stage and bundle.lo < hi and lo < bundle.hi
         for bundle in worker.bundles.values()

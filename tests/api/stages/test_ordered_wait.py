@@ -1,4 +1,6 @@
-"""as_completed and wait in a driver: in the order of completion, however late one asks."""
+"""Tests that `as_completed` and `wait` report futures in the order in which they completed, even if
+the script asks much later.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from tests.api.test_calls import square
 
 @pytest.fixture
 def futures(peer: FakePeer) -> list[GridFuture]:
-    """Pending ones."""
+    """Return futures that have no result yet."""
     peer.release.clear()
     made = [grid.submit(square, x) for x in range(40)]
     assert all(isinstance(future, GridFuture) for future in made)

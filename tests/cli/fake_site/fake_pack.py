@@ -1,4 +1,4 @@
-"""A stand-in for packing: the script's text and what it was asked with."""
+"""A stand-in for packing a job. It only records the script's text, arguments and options."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from grid.ipc.errors import PackError
 
 
 class Submission(msgspec.Struct):
-    """What the fake peer runs."""
+    """The job that the fake peer runs."""
 
     plan: str
     argv: list[str]

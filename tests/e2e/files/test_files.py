@@ -1,5 +1,7 @@
-"""Files that a job makes, on whatever peer: they are where `python job.py` leaves them, and tasks
-see them as it shows them.
+"""Tests the files that a job writes, on whichever peer its tasks run.
+
+The files must end up where `python job.py` would leave them, and tasks must see the same files as
+they would under `python job.py`.
 """
 
 from __future__ import annotations
@@ -194,8 +196,9 @@ grid.map(work, [120])
 
 
 def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[object, ...]:
-    """Run a script in a folder of its own: status, output, and all that is there then, with
-    modes.
+    """Run a script in its own folder.
+
+    Return the exit status, the output, and the files in the folder afterwards, with their modes.
     """
     folder.mkdir()
     (folder / "job.py").write_text(f"import grid{text}")
@@ -269,7 +272,7 @@ import grid
 
 MODE = chr(97)
 def in_c(name, line):
-    libc = ctypes.PyDLL(None)  # it holds the GIL
+    libc = ctypes.PyDLL(None)  # Calls through PyDLL hold the GIL.
     libc.fopen.restype = ctypes.c_void_p
     stream = ctypes.c_void_p(libc.fopen(name.encode(), MODE.encode()))
     libc.fputs(line.encode(), stream), libc.fclose(stream)
@@ -329,7 +332,7 @@ for name in WAYS:
 
 
 def test_appended_lines_are_kept_whoever_appends_them(three: list[Peer]) -> None:
-    # the kernel reports the appends of C code and programs only in a sandbox
+    # Appends by C code and by other programs are detected only in a sandbox.
     is_reported = not probe().why
     runs(three[0].job(APPENDS, "--env", f"OTHERS={'yes' * is_reported}"), "")
 

@@ -1,5 +1,6 @@
-"""Text that is not valid UTF-8 (names from old archives, say) in all that a script gets, sends,
-shows and leaves.
+"""Tests text that is not valid UTF-8, such as file names from old archives.
+
+Such text must work wherever a script receives it, sends it, prints it or uses it in files.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ raise ValueError(odd)
 
 
 def outcome(command: list[str], peer: Peer, folder: Path) -> tuple[int, bytes, bytes, list[bytes]]:
-    """Run the script in a folder of its own: status, output, last line of errors, files left."""
+    """Run the script in its own folder.
+
+    Return the exit status, stdout, the last line of stderr, and the files that the script left.
+    """
     folder.mkdir()
     (folder / "job.py").write_text(SCRIPT)
     environment = {**peer.environment(LC_ALL="C.UTF-8"), "ODD": os.fsdecode(ODD)}

@@ -1,5 +1,7 @@
-"""The process that a task finds itself in: as its script set it up by the time of the call,
-whatever ran there before.
+"""Tests the state of the process in which a task runs.
+
+The task must see the settings that its script had made at the time of the call, regardless of which
+tasks ran in that process before.
 """
 
 from __future__ import annotations

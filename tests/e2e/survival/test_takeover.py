@@ -80,7 +80,7 @@ def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, in
     broken, sound = (start(grid, name, online, laptop.invite) for name in ("broken", "sound"))
     jobs.see_each_other([laptop, broken, sound])
     (broken.home / "envs").rmdir()
-    (broken.home / "envs").touch()  # No environment can be kept there.
+    (broken.home / "envs").touch()  # This file blocks the environments' folder.
     accepted = laptop(
         "submit", "-d", "--json", *gate.options, laptop.script(HEADER + SCRIPT), **online
     ).json

@@ -1,4 +1,4 @@
-"""The disk that loses power is the simulated world's."""
+"""Re-exports the simulator's in-memory disk, with which the journal's tests simulate power cuts."""
 
 from __future__ import annotations
 

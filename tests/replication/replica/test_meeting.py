@@ -1,4 +1,7 @@
-"""Majorities die, halves go on, all comes back: in the end one branch, one leader, everybody in
+"""Tests that a job's replicas converge after random crashes and network splits.
+
+When a majority is lost, the survivors continue in a branch (a separate history of the job's log).
+Once all hosts are back, there must be a single branch with one leader, and every host must be in
 it.
 """
 
@@ -19,12 +22,14 @@ from grid.replication.state.snapshot import encode_state
 from tests.replication.replica.world import Host, World, output, world_of
 
 FORGET_S = 20.0
-"""News of a leader not heard for so long gives way to any other's."""
+"""After this long without an announcement from a leader, a host accepts any other leader's."""
 
 
 class Gossip:
-    """Leaders tell how their job stands, as the peers' gossip does; who hears it believes what
-    wins.
+    """A stand-in for the peers' gossip.
+
+    Each leader regularly announces the job's state, and each host keeps the highest-ranking
+    announcement that it has received.
     """
 
     def __init__(self, world: World, job: JobId) -> None:
@@ -93,7 +98,7 @@ async def upheaval(folder: Path, seed: int) -> None:
 
 
 def _one(world: World, job: JobId) -> bool:
-    """One branch, held by all five, all of one state."""
+    """Return True if all five hosts hold the same branch, with identical state and a leader."""
     held = [
         replica
         for host in world.hosts
@@ -114,7 +119,7 @@ def _one(world: World, job: JobId) -> bool:
 async def test_after_any_upheaval_one_branch_is_left(
     tmp_path: Path, autojump_clock: MockClock
 ) -> None:
-    for seed in (0, 1, 2, 5, 18, 136):  # the last three found faults once
+    for seed in (0, 1, 2, 5, 18, 136):  # The last three seeds have exposed bugs.
         folder = tmp_path / str(seed)
         folder.mkdir()
         await upheaval(folder, seed)

@@ -1,4 +1,8 @@
-"""Who is chosen, what a survey leads to, which branch goes on."""
+"""Tests the pure decision rules of replication.
+
+The rules decide which peers hold a job's replicas, what a replica without a leader does after it
+has surveyed the others, and which of two rival histories (branches) continues.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +130,7 @@ DEEP = Branch(b"0", (b"", b"2"), 3, 1, ((2, 7),))
         ((ROOT, 1, 1, True), (ROOT, 2, 1, False)),
         ((ONE, 1, 1, False), (ROOT, 2, 7, False)),
         ((ROOT, 2, 8, False), (ONE, 9, 9, False)),
-        ((ONE, 1, 1, True), (ROOT, 3, 1, False)),  # it has been shown
+        ((ONE, 1, 1, True), (ROOT, 3, 1, False)),  # An ended branch beats a running one.
         ((ROOT, 1, 1, True), (ONE, 9, 9, True)),
         ((ONE, 1, 1, True), (ROOT, 2, 7, False)),
         ((ONE, 1, 1, False), (TWO, 9, 9, False)),

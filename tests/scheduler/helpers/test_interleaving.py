@@ -1,8 +1,8 @@
-"""A leader, its helpers and their workers in virtual time, with deaths, lost connections, restarts
-and cancels in any order.
+"""Runs a job's leader, its helpers (the other peers) and their workers in virtual time.
 
-Whatever happens, each task's final word reaches the driver exactly once, with the right value, and
-nothing is left behind.
+Crashes, lost connections, restarts and cancellations occur in random order. Whatever happens, each
+task's outcome must reach the driver (the script's process) exactly once and with the right value,
+and no state may be left behind.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tests.doubles.team import IDENTITIES, Helper, Team
 
 TASKS = 600
 FAILING = 41
-"""Every so many-th task raises, whenever it runs."""
+"""One task in this many raises an exception, every time that it runs."""
 QUIET_S = 60.0
-"""Virtual time after the last fault in which everything must be over."""
+"""The virtual time after the last fault within which all tasks must be settled."""
 
 
 class Worker(FakeChild):
-    """Runs what it is given, in virtual time; may die at any task."""
+    """A fake worker that runs its tasks in virtual time, and may die during any of them."""
 
     def __init__(self, rng: random.Random, dies: Callable[[], bool]) -> None:
         super().__init__()
@@ -102,7 +102,7 @@ class Processes(FakeProcesses):
 
 
 class Post(FakeQueue):
-    """Puts messages on the wires."""
+    """An outgoing queue that sends messages over the simulated connections."""
 
     def __init__(self, world: World, me: PeerId) -> None:
         super().__init__()
@@ -113,8 +113,9 @@ class Post(FakeQueue):
 
 
 class World:
-    """The peers and the wires between them. Each wire is first in, first out; cut, it loses what is
-    on it.
+    """The peers and the simulated connections ("wires") between them.
+
+    A wire delivers messages in order. When a wire is cut, the messages on it are lost.
     """
 
     def __init__(self, nursery: trio.Nursery, folder: Path, seed: int) -> None:
@@ -164,7 +165,7 @@ class World:
         del self.wires[by, to]
 
     async def cut(self, peer: PeerId) -> None:
-        """The connection to the leader breaks, and stands again a little later."""
+        """Break the connection between `peer` and the leader, and restore it a little later."""
         for pair, queue in self.wires.items():
             if set(pair) == {peer, LEADER.id}:
                 queue.clear()
@@ -176,7 +177,7 @@ class World:
             self.peers[peer].remote.reconnected()
 
     def lose_one(self, peer: PeerId) -> None:
-        """A queue was dropped, and nobody noticed."""
+        """Drop the messages in transit from `peer` to the leader, without telling either."""
         queue = self.wires.get((peer, LEADER.id))
         if queue:
             queue.clear()
@@ -184,7 +185,7 @@ class World:
     # ---- peers ----
 
     async def live(self, number: int) -> None:
-        """One helper, until it is killed; then it comes back without a memory."""
+        """Run one helper. Whenever it is killed, restart it with no memory of its earlier work."""
         identity = IDENTITIES[number]
         while True:
             self.restarts += 1
@@ -216,8 +217,9 @@ class World:
             self.team.helpers.lost(identity.id)
 
     async def steal(self, helper: Helper) -> None:
-        """Ask for work whenever there is little, of the leader or of another helper; answers may
-        get lost.
+        """Whenever the helper is low on work, ask the leader or another helper for more.
+
+        Some of the answers are dropped at random.
         """
         while True:
             await trio.sleep(self.rng.choice([0.01, 0.05, 0.2]))
@@ -237,7 +239,7 @@ class World:
     # ---- the driver ----
 
     async def drive(self) -> None:
-        """Declare a stage page by page, and change one's mind about some tasks."""
+        """Act as the script: send the tasks in several batches, and cancel some of them."""
         declared = 0
         while declared < TASKS:
             sizes = [self.rng.randint(1, 40) for _ in range(self.rng.randint(1, 4))]
@@ -250,7 +252,7 @@ class World:
         self.team.producer.handle(wire.Page(0, declared, (), (), final=True), b"")
 
     async def trouble(self) -> None:
-        """Cut and kill at random, for a while."""
+        """Cut connections, drop messages and kill helpers at random for a while."""
         for _ in range(12):
             await trio.sleep(self.rng.random())
             peer = self.rng.choice(IDENTITIES).id
@@ -265,12 +267,12 @@ class World:
 
 
 def words_of(world: World) -> dict[int, str]:
-    """What the driver was told of each task; anything told twice fails."""
+    """Return the outcome that the driver received for each task. Fail if one arrived twice."""
     words: dict[int, str] = {}
 
     def say(lo: int, hi: int, word: str) -> None:
         for index in range(lo, hi):
-            assert index not in words, f"task {index} was told twice"
+            assert index not in words, f"task {index} was reported twice"
             words[index] = word
 
     for message, _ in world.team.driver.got:
@@ -321,10 +323,10 @@ async def test_every_task_is_told_once_whatever_happens(
         )
         await trio.sleep(QUIET_S)
         for helper in world.peers.values():
-            assert not helper.remote.held(), "held for ever"
+            assert not helper.remote.held(), "a helper still holds tasks"
             assert helper.remote.completions.settled
             assert not helper.runner.store.stages or not helper.runner.store.stages[0].held, (
-                "arguments of nothing"
+                "a helper still holds the arguments of settled tasks"
             )
         assert not team.runner.held()
         assert team.helpers.granter.held() == []

@@ -1,4 +1,4 @@
-"""A leader hands tasks to the peers that have their data, in virtual time."""
+"""Tests, in virtual time, that a job's leader gives each task to a peer that has its data."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MOVE_S = 0.2
 
 @pytest.fixture
 async def team(tmp_path: Path, nursery: trio.Nursery, autojump_clock: MockClock) -> Team:
-    """Two helpers wait for work. Each has a blob that is named after it."""
+    """A leader and two idle helpers. Each helper stores a blob (a file) named after the helper."""
     made = Team(nursery, tmp_path, thieves=2, slots=1)
     nursery.start_soon(made.helpers.run)
     for helper in made.thieves:

@@ -1,4 +1,4 @@
-"""A member of a real grid that runs no peer: it says and answers whatever a test wants."""
+"""A fake member of a real grid. It runs no daemon, and sends whatever messages a test chooses."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Member:
 
 @asynccontextmanager
 async def member_beside(peer: Peer, invite: str, rng: random.Random) -> AsyncIterator[Member]:
-    """Join that peer's grid and connect to it."""
+    """Join the grid of `peer` with `invite`, and connect to `peer`."""
     network, handler, victim = RealNetwork(), Recorder(), PeerId(bytes.fromhex(peer.id))
     membership, _ = await join(
         network, Invite.decode(invite), Identity(rng.randbytes(32)), time.time()

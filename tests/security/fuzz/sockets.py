@@ -1,5 +1,6 @@
-"""A real peer under attack at all its sockets. It must log no fault, stay small, and work
-afterwards.
+"""Fuzzes all sockets of a real peer (the grid's daemon).
+
+The peer must log no internal error, must not use much more memory, and must still work afterwards.
 """
 
 from __future__ import annotations
@@ -43,11 +44,13 @@ SHARES = {
     "listings": 0.005,
 }
 NOT_CALLED = {"leave", "revoke", "forget"}
-"""Commands that rightly end the test, or remove the job that the other inputs name."""
+"""The commands that are not fuzzed, because even when they work correctly they would end the test,
+or remove the job that the other inputs refer to.
+"""
 
 
 class Attacks:
-    """Each method sends `count` inputs."""
+    """The fuzzers. Each method sends `count` inputs to the peer."""
 
     def __init__(self, peer: Peer, member: Member, job: str, running: str, seed: str) -> None:
         self.peer, self.member, self.job = peer, member, job
@@ -113,7 +116,7 @@ class Attacks:
                     await self.member.ask("show", job=self.job)
 
     async def frames(self, count: int) -> None:
-        """Of any kind and number, on the connections for messages and for blobs."""
+        """Send frames with random kinds and ids on the connections for messages and for blobs."""
         mesh, victim, rng = self.member.mesh, self.member.victim, self.rng
         for _ in range(count):
             payload = self.inputs.encoded(
@@ -132,7 +135,7 @@ class Attacks:
                 link.outbox.force(frame)
                 with trio.move_on_after(0.1) as waiting:
                     await link.request(b"")
-                if waiting.cancelled_caught:  # after a goodbye
+                if waiting.cancelled_caught:  # This happens after a BYE frame.
                     link.end("no answer")
                     await link.ended.wait()
 
@@ -161,7 +164,7 @@ class Attacks:
         await trio.to_thread.run_sync(self._control, count)
 
     def _control(self, count: int) -> None:
-        """Methods and the names of their parameters are read from the peer's source."""
+        """Fuzz the control socket, with method and parameter names taken from the peer's source."""
         rng, source = (
             self.rng,
             "".join(path.read_text() for path in sorted((ROOT / "grid/peer").rglob("*.py"))),
@@ -180,7 +183,7 @@ class Attacks:
                 control_client.socket_address(self.peer.home) as address,
             ):
                 sock.connect(address)
-                sock.settimeout(0.5)  # some rightly wait
+                sock.settimeout(0.5)  # Some valid commands block.
                 is_damaged = rng.random() < 0.3
                 data = mutated(rng, data) if is_damaged else data
                 with suppress(OSError):
@@ -199,7 +202,7 @@ def _peak_mib(peer: Peer) -> int:
 
 
 def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, Any], list[str]]:
-    """Return figures, and the faults that the peer has logged."""
+    """Fuzz a new peer. Return statistics of the run, and the errors that the peer logged."""
     figures: dict[str, Any] = {}
 
     async def attack(name: str, count: int) -> None:

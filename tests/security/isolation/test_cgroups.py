@@ -1,8 +1,10 @@
-"""A peer with a cgroup v2. Few test machines delegate one, so a plain folder stands in for it, too.
-On the real kernel:
+r"""Tests a peer that has been given a cgroup v2 in which to limit its jobs.
 
-systemd-run --user --scope -p Delegate=yes .venv/bin/pytest -m long
-tests/security/isolation/test_cgroups.py
+Few test machines delegate a cgroup, so some tests use a plain folder in its place. To run the tests
+against the real kernel:
+
+    systemd-run --user --scope -p Delegate=yes \
+        .venv/bin/pytest -m long tests/security/isolation/test_cgroups.py
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ def test_delegated_cgroup_gets_one_below_it_for_each_job(
     monkeypatch.setattr(os, "listxattr", lambda _: ["user.delegate"])
     (tmp_path / "cgroup.controllers").write_text("io memory pids\n")
     (tmp_path / "cgroup.procs").write_text(f"1\n{os.getpid()}\n")
-    assert kernel.take_cgroup(tmp_path) is None  # it is a terminal's, say
+    assert kernel.take_cgroup(tmp_path) is None  # Another process shares the cgroup.
     (tmp_path / "cgroup.procs").write_text(f"{os.getpid()}\n")
     assert kernel.take_cgroup(tmp_path) == tmp_path
     assert (tmp_path / "cgroup.subtree_control").read_text() == "+memory +pids"
@@ -50,7 +52,7 @@ def delegated() -> Path:
 
 @pytest.fixture(scope="module", params=["root", "ordinary user"])
 def served(delegated: Path, request: pytest.FixtureRequest) -> Iterator[tuple[Victim, Path]]:
-    """A peer in a cgroup that is delegated as systemd does it."""
+    """A peer in a cgroup that is delegated to it in the way that systemd delegates one."""
     if request.param == "root" and os.getuid():
         pytest.skip("these tests do not run as root")
     user = 0 if request.param == "root" else os.getuid() or NOBODY
@@ -122,6 +124,6 @@ for file in files:
     file.truncate(300 << 20)
     while file.read(1 << 20):
         pass
-time.sleep(1)  # for the watch to look
+time.sleep(1)  # Give the peer time to measure the job's memory.
 """
     runs(served[0].job(text), "")

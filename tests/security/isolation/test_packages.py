@@ -1,4 +1,7 @@
-"""Installing a hostile lock. The index is a folder."""
+"""Tests the installation of packages from a malicious lock file.
+
+A local folder serves as the package index.
+"""
 
 from __future__ import annotations
 

@@ -26,8 +26,8 @@ from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
-"""The default connection parameters. With the timeouts, a dead server fails a query instead of
-hanging it.
+"""The default connection parameters. The timeouts make a query fail instead of hang if the server
+is dead.
 """
 DECIMAL_DIGITS_MAX = 38
 _COLUMNS = """

@@ -37,9 +37,7 @@ class View(msgspec.Struct, frozen=True):
 
     @property
     def uses(self) -> list[str]:
-        """The table names in the query that are not in `tables`, and so must refer to other
-        views.
-        """
+        """The table names in the query that are not in `tables`, and so must refer to views."""
         return named(self.query, self.tables)
 
 
@@ -146,7 +144,7 @@ class Views:
             (self.folder / f"{name}.json").unlink()
 
     def closure(self, names: Iterable[str], within: tuple[str, ...] = ()) -> dict[str, View]:
-        """Return the views in `names` and all views that they use. Each view follows its
+        """Return the views in `names` and all views that they use, each listed after its
         dependencies.
 
         Names that are not views are skipped. `within` names the views that are currently being
