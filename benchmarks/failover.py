@@ -1,23 +1,29 @@
-"""What the death of leaders costs: pauses and repeated work, with real peers killed by SIGKILL.
+"""Measures the pauses and the repeated work that follow when a job's leader is killed.
 
-    # 30 deaths of leaders, a power failure, a leader asleep for 60 s:
+    # 30 deaths of leaders, a power failure, and a leader that sleeps for 60 s:
     python -m benchmarks.failover
     python -m benchmarks.failover --only deaths --kills 6 --tasks 500
 
-Jobs of 2,000 tasks of 50 ms are submitted detached to five peers on this machine. *Deaths*: at a
-random moment the submitter's peer is killed, then the next leader, then the one after it; the dead
-are started again for the next job. *Power*: all peers are killed at half time, all but the
-submitter's come back. *Sleep*: the leader is stopped, all its processes with it, and woken while
-the job runs.
+Jobs of 2,000 tasks of 50 ms each are submitted, detached, to five real peers on this machine. A
+job's leader is the peer that runs its script. There are three scenarios:
 
-Printed for each death: the *takeover* (until a living peer is named as leader by all), when the new
-leader *counts* a task that ended after the death (the script has been run again up to here), the
-*pause* (the longest time from the death to the next one in which no task began anywhere: peers go
-on with what they hold while nobody leads), the tasks that had *finished* (an execution had ended,
-whether or not anybody had heard of it), and those of them that ran *again*. Every job's result is
-checked. The last line is all of it as JSON.
+- deaths: The submitter's peer is killed with SIGKILL at a random moment, and so are the next two
+  leaders. The dead peers are restarted for the next job.
+- power: All peers are killed halfway through the job. All but the submitter's are restarted.
+- sleep: The leader and all its processes are stopped, and are woken while the job still runs.
 
-The harness is the tests' own (tests/e2e/survival/jobs.py).
+These figures are printed for each death:
+
+- takeover: the time until all peers name a living peer as the leader.
+- counts: the time until the new leader counts a task that ended after the death. By then, the
+  restarted script has caught up.
+- pause: the longest time, between this death and the next, in which no task began anywhere. Peers
+  keep running the tasks that they hold while the job has no leader.
+- finished: the number of tasks that had ended before the death, whether reported or not.
+- again: the number of those tasks that ran again.
+
+Every job's result is checked. The last line of output has all figures as JSON. The harness is
+shared with the tests (tests/e2e/survival/jobs.py).
 """
 
 from __future__ import annotations
@@ -47,13 +53,13 @@ from tests.e2e.survival.jobs import (
 
 IN_A_ROW = 3
 AWAKE_S = 10.0
-"""The job that slept goes on for about as long after it woke."""
+"""The approximate time for which the job keeps running after its sleeping leader wakes."""
 SCENARIOS = ("deaths", "power", "sleep")
 
 
 @dataclass
 class Row:
-    """One loss of a leader."""
+    """The figures for one loss of a leader."""
 
     scenario: str
     job: str
@@ -66,13 +72,13 @@ class Row:
 
     @property
     def line(self) -> str:
-        """For people."""
+        """The figures as a line of text."""
         times = f"takeover {self.takeover_s:6.2f} s  counts {self.counted_s:6.2f} s  pause {self.pause_s:6.2f} s"
         return f"{self.scenario:8}{self.job[:8]}  epoch {self.epoch:3}  {times}  finished {self.finished:5}  again {self.again:4}"
 
 
 def begun(job: Watched, executions: int) -> None:
-    """Wait until so many executions began in all, or the job is over."""
+    """Wait until `executions` runs of tasks have begun in total, or the job is over."""
     until(
         lambda: job.diary.begun() >= executions or job.over,
         f"{executions} executions of job {job.id[:8]}",
@@ -80,7 +86,7 @@ def begun(job: Watched, executions: int) -> None:
 
 
 class Program:
-    """The measurement."""
+    """Runs the scenarios on one grid, and collects their figures in `rows`."""
 
     def __init__(self, options: argparse.Namespace, grid: Grid) -> None:
         self.options = options
@@ -91,14 +97,14 @@ class Program:
         self.tasks: int = options.tasks
 
     def job(self, submitter: Peer, tasks: int) -> Watched:
-        """One more job."""
+        """Restart any dead peers, and submit a new job."""
         revive(self.peers)
         job = submit(submitter, self.peers, steady(tasks, tasks, self.options.task_ms / 1000))
         job.gate.open()
         return job
 
     def ends(self, job: Watched, tasks: int, rows: list[Row]) -> None:
-        """Check its result; fill in what only its diary knows."""
+        """Check the job's result, and complete `rows` from the tasks' diary of starts and ends."""
         job.ends(printed(tasks), tasks)
         last_s = max(note.at_s for note in job.diary.notes())
         deaths_s = [loss.at_s for loss in job.losses]
@@ -110,7 +116,7 @@ class Program:
         self.rows += rows
 
     def taken_over(self, scenario: str, job: Watched, at_s: float) -> Row:
-        """Wait until somebody leads, and counts."""
+        """Wait until the job has a new leader, and that leader has counted a new result."""
         leader = job.leader()
         took_s = time.monotonic() - at_s
         finished = len(job.diary.finished(at_s))
@@ -127,7 +133,7 @@ class Program:
         return Row(scenario, job.id, shown["epoch"], took_s, time.monotonic() - at_s)
 
     def deaths(self, kills: int) -> None:
-        """The submitter's peer, then whoever leads, some times in a row."""
+        """Kill the submitter's peer and then each new leader, `kills` peers in all."""
         victim = self.rng.choice(self.peers)
         job, rows = self.job(victim, self.tasks), list[Row]()
         for _ in range(kills):
@@ -141,7 +147,7 @@ class Program:
         self.ends(job, self.tasks, rows)
 
     def power(self) -> None:
-        """All at once, at half time."""
+        """Kill all peers halfway through a job, and restart all but the submitter."""
         submitter = self.rng.choice(self.peers)
         job = self.job(submitter, self.tasks)
         begun(job, self.tasks // 2)
@@ -152,7 +158,7 @@ class Program:
         self.ends(job, self.tasks, [self.taken_over("power", job, at_s)])
 
     def sleep(self, asleep_s: float) -> None:
-        """The leader stands still, and wakes."""
+        """Stop a job's leader for `asleep_s` seconds, and then wake it."""
         submitter = self.rng.choice(self.peers)
         tasks = self.tasks // 2 + int(
             (asleep_s + AWAKE_S) * len(self.peers) * 1000 / self.options.task_ms
@@ -166,12 +172,12 @@ class Program:
 
 
 def summary(rows: list[Row]) -> dict[str, object]:
-    """The figures that are promised."""
+    """Return the headline figures of the scenario "deaths"."""
     deaths = [row for row in rows if row.scenario == "deaths"]
     if not deaths:
         return {}
     pauses = [row.pause_s for row in deaths]
-    # of a job's deaths the last one: each finished task counts once
+    # Use only each job's last death, so that each finished task counts once.
     last = {row.job: row.finished for row in deaths}
     finished, again = sum(last.values()), sum(row.again for row in deaths)
     return {
@@ -183,7 +189,7 @@ def summary(rows: list[Row]) -> dict[str, object]:
         "takeover_median_s": round(statistics.median(row.takeover_s for row in deaths), 3),
         "takeover_worst_s": round(max(row.takeover_s for row in deaths), 3),
         "again_percent": round(100 * again / max(finished, 1), 3),
-        # of one death
+        # This is the worst figure for a single death.
         "again_percent_worst": round(
             max(100 * row.again / max(row.finished, 1) for row in deaths), 3
         ),
@@ -195,15 +201,15 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--kills", type=int, default=30, help="deaths of leaders in all")
+    parser.add_argument("--kills", type=int, default=30, help="total number of leaders to kill")
     parser.add_argument("--peers", type=int, default=5)
-    parser.add_argument("--tasks", type=int, default=2000, help="of a job")
+    parser.add_argument("--tasks", type=int, default=2000, help="number of tasks in each job")
     parser.add_argument("--task-ms", type=float, default=50)
     parser.add_argument("--asleep-s", type=float, default=60)
     parser.add_argument(
         "--unplug",
         action="store_true",
-        help="deaths by which no connection ends: SIGSTOP, SIGKILL only later",
+        help="leave a dead leader's connections open: send SIGSTOP first and SIGKILL later",
     )
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(1 << 32))
     parser.add_argument("--only", choices=SCENARIOS, action="append", help="a scenario; repeatable")

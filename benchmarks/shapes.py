@@ -1,17 +1,17 @@
-"""Work of real shapes on several peers: how near stealing and placement come to the least time that
-the shape allows.
+"""Measures how close the scheduler comes to the ideal time for workloads of several shapes.
 
     python -m benchmarks shapes [--peers 4] [--slots 2] [--only SHAPE …] [--json FILE]
 
-Tasks sleep, so that this machine's cores aren't the limit. The *bound* of a shape is the larger of
-its work over all workers and of what can't be divided (the longest task, the pauses of its script);
-*efficiency* is the bound over the time it took, from the script's first call to its last result.
-`blob`: so many tasks read one blob of 100 MB that the script put; beside it, what crossed the
-loopback interface meanwhile, in blobs: one for each peer that lacked it is the least (the machine
-must be quiet).
+Tasks sleep, so that this machine's cores aren't the limit. A shape's *bound* is its ideal time. It
+is the total work divided by the number of workers, or the part that can't be divided (the longest
+task, the script's pauses) if that is longer. The *efficiency* is the bound divided by the time from
+the script's first call to its last result.
 
-Two roles, as benchmarks/rivals/work.py: a program, and the script that it submits (`grid submit
-shapes.py SHAPE JSON`).
+In the shape `blob`, many tasks read one stored object of 100 MB. The report also shows the traffic
+on the loopback interface, in multiples of that size. The minimum is one transfer for each peer that
+lacked the object. This figure is valid only if the machine is otherwise quiet.
+
+This file is both the benchmark program and the script that the program submits.
 """
 
 from __future__ import annotations
@@ -34,24 +34,24 @@ RUN = "import sys; script(sys.argv[1], int(sys.argv[2]))\n"
 
 
 def nap(seconds: float) -> float:
-    """A task."""
+    """Sleep as a task."""
     time.sleep(seconds)
     return seconds
 
 
-# ---- shapes: each returns the least time, in seconds, that so many workers need; it raises where a
-# result is wrong -------
+# ---- shapes ----
+# Each returns the ideal time in seconds for `workers` workers, and raises if a result is wrong.
 
 
 def uniform(workers: int) -> float:
-    """All alike."""
+    """Run tasks that all take equally long."""
     import grid
 
     return sum(grid.map(nap, [UNIT_S] * 200 * workers)) / workers
 
 
 def skewed(workers: int) -> float:
-    """One takes a hundred times as long as the others, in the midst of them."""
+    """Run short tasks, with one in the middle that takes a hundred times as long."""
     import grid
 
     lengths = [UNIT_S] * 150 * workers
@@ -60,7 +60,9 @@ def skewed(workers: int) -> float:
 
 
 def decreasing(workers: int) -> float:
-    """From 0.4 s down to 1 ms: who begins with as many tasks as it ends with starves the rest."""
+    """Run tasks that shrink from 0.4 s to 1 ms. Splitting them evenly by count leaves peers
+    idle.
+    """
     import grid
 
     lengths = [max(0.001, 0.4 * 0.985**i) for i in range(100 * workers)]
@@ -68,7 +70,7 @@ def decreasing(workers: int) -> float:
 
 
 def bursty(workers: int) -> float:
-    """Ten bursts of submits; each is waited for, then nothing happens for a while."""
+    """Submit ten bursts of tasks. Wait for each burst, and then pause."""
     import grid
 
     bound_s = 0.0
@@ -95,7 +97,7 @@ def nested(workers: int) -> float:
 
 
 def fan_in(workers: int) -> float:
-    """Half a megabyte from each of many tasks, all of it into one."""
+    """Pass half a megabyte from each of many tasks to a single task."""
     import grid
 
     def make(number: int) -> bytes:
@@ -105,12 +107,12 @@ def fan_in(workers: int) -> float:
     count = 50 * workers
     parts = list(grid.map(make, range(count)))
     if grid.submit(lambda parts: sum(map(len, parts)), parts).result() != count << 19:
-        raise ValueError("not all of it came together")
+        raise ValueError("the combined result is incomplete")
     return count * UNIT_S / workers
 
 
 def blob(workers: int) -> float:
-    """Many readers of one blob."""
+    """Run many tasks that read the same stored object."""
     import grid
 
     data = os.urandom(1 << 20) * (BLOB_BYTES >> 20)
@@ -122,7 +124,7 @@ def blob(workers: int) -> float:
 
     ref = grid.put(data)
     if list(grid.map(read, range(READS), [ref] * READS)) != [wanted] * READS:
-        raise ValueError("another blob was read")
+        raise ValueError("a task read the wrong data")
     return READS * 0.001 / workers
 
 
@@ -146,7 +148,7 @@ def script(name: str, workers: int) -> None:
 
 
 def loopback_bytes() -> int:
-    """Received by the loopback interface since the machine started."""
+    """Return the bytes that the loopback interface has received since the machine started."""
     for line in Path("/proc/net/dev").read_text().splitlines():
         name, _, fields = line.partition(":")
         if name.strip() == "lo":
@@ -155,14 +157,15 @@ def loopback_bytes() -> int:
 
 
 def measured(peers: int, slots: int, names: Sequence[str]) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each shape on one grid, one after the other."""
+    """Run the shapes one after the other on one grid, and yield each name with its figures."""
     grids: Any = importlib.import_module("tests.e2e.grids")
     with tempfile.TemporaryDirectory() as folder, grids.Grid(Path(folder)) as grid:
         first = grid.found(slots=slots)
         for _ in range(peers - 1):
             grid.join(first, slots=slots)
         grids.until(lambda: len(first.status()["peers"]) == peers, "all peers know each other")
-        # Without this part, which would take all tests along.
+        # Submit only the first half of this file. The second half imports the tests' harness, which
+        # would be sent with the job.
         job = first.script(
             Path(__file__).read_text().partition("\n# ---- the program")[0] + RUN, "shapes.py"
         )
@@ -190,7 +193,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         "python -m benchmarks shapes", description=__doc__, formatter_class=form
     )
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--slots", type=int, default=2, help="of each peer")
+    parser.add_argument("--slots", type=int, default=2, help="number of workers on each peer")
     parser.add_argument("--only", nargs="+", choices=list(SHAPES), default=list(SHAPES))
     parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args(arguments)

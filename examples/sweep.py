@@ -19,7 +19,7 @@ STEPS, KEPT = 1000, 100
 
 
 def settle(r):
-    """The last values of x for each r of an array."""
+    """Return the last values of x for each r in an array."""
     x = np.full_like(r, 0.5)
     kept = np.empty((KEPT, len(r)))
     for step in range(STEPS):

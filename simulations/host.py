@@ -1,11 +1,13 @@
-"""One machine of a world: its home, its disk, its clocks, and the lives of the peer that runs on
-it.
+"""One simulated machine, with its home (the peer's data folder), disk, clocks and peer.
 
-What is durable here: the home's files are on a plain disk that never forgets (a folder in memory),
-but for jobs' output, of which a power cut takes any part that was not synced; the journals of jobs'
-ledgers are on `simulations.doubles.disk`, which forgets whatever was not synced. Rules: a killed
-peer does nothing more that anyone can see: its network is dead first, its disk refuses, and its
-home is out of its reach while its tasks end.
+The peer can be killed and restarted. Each run of it is called a life.
+
+Files in the home survive a power cut, except for jobs' output, which may lose any part that was not
+synced. The journals of jobs' logs are on `simulations.doubles.disk`, which loses everything that
+was not synced.
+
+A killed peer must have no further visible effect, although its trio tasks take time to end. Its
+network is therefore cut first, its disk refuses writes, and its home is moved out of its reach.
 """
 
 from __future__ import annotations
@@ -43,12 +45,12 @@ from simulations.setting import Setting
 
 PORT = 4743
 END_S = 30.0
-"""Virtual time in which a killed or leaving peer's tasks must have ended."""
+"""The virtual time within which the trio tasks of a killed or leaving peer must end."""
 Handler = Callable[["LocalCall"], Awaitable[Any]]
 
 
 class CrashedError(BaseException):
-    """The process died at this point: unwinds what was under way."""
+    """Raised where the simulated process dies, to unwind the code that was running."""
 
 
 class LocalCall:
@@ -72,7 +74,7 @@ class LocalCall:
 
 
 class LocalControl:
-    """In the place of the control socket: hands the table of methods to the host."""
+    """A substitute for the control socket, which passes the peer's request handlers to the host."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -95,9 +97,9 @@ class LocalControl:
 
 
 class Host(Machine):
-    """A machine. Its `rng` is drawn from by whatever runs on it, in the order in which it runs.
+    """A simulated machine. All code that runs on it draws random numbers from its `rng`.
 
-    It has many attributes: the state of a whole machine, and of the peer's present life on it.
+    The class has many attributes, because it holds the state of both the machine and its peer.
     """
 
     def __init__(
@@ -148,7 +150,9 @@ class Host(Machine):
         return EPOCH_S + self.wall_offset_s + trio.current_time()
 
     def boot_s(self) -> float:
-        """CLOCK_BOOTTIME: trio's clock here goes on during a suspension, too."""
+        """Return the simulated CLOCK_BOOTTIME, which keeps running while the machine is
+        suspended.
+        """
         return 1000.0 + self.number + trio.current_time()
 
     def entropy(self, count: int) -> bytes:
@@ -176,7 +180,7 @@ class Host(Machine):
             )
 
     def limit(self, limits: Limits) -> Limits:
-        """Simulated processes take nothing."""
+        """Return `limits` unchanged, because simulated processes use no real resources."""
         return limits
 
     def control(self, home: Home) -> Any:
@@ -192,7 +196,7 @@ class Host(Machine):
         return self._life_disk
 
     def at(self, point: str) -> None:
-        """A named point of the ledger is passed: the world may have the machine die there."""
+        """Handle a named crash point in the code of the job's log. The machine may die here."""
         if not self.killed:
             self.setting.points[point] = self.setting.points.get(point, 0) + 1
             if not self.setting.dies_at(self, point):
@@ -201,18 +205,18 @@ class Host(Machine):
 
     @property
     def network(self) -> MemoryHost:
-        """Its network."""
+        """The machine's connection to the simulated network."""
         return self.setting.network.host(self.name)
 
     @property
     def children(self) -> list[Any]:
-        """Its processes that live."""
+        """The machine's running worker and driver processes."""
         return self._pool.children() if self._pool is not None else []
 
     # ---- lives ----
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Switch it on."""
+        """Switch the machine on."""
         assert self._ended.is_set()
         self.setting.trace.add("start", self.name)
         self.lives += 1
@@ -257,7 +261,7 @@ class Host(Machine):
                 self._buried.set()
 
     async def _bury(self) -> None:
-        """Once killed: watch its tasks end, and give the home back as it was."""
+        """Wait for a killed peer's tasks to end, and then put its home back."""
         await self._dying.wait()
         with trio.move_on_after(END_S) as patience:
             await self._ended.wait()
@@ -274,10 +278,9 @@ class Host(Machine):
             self.ready.set()
 
     def crash(self, *, power: bool = False, silent: bool | None = None) -> None:
-        """The process dies at once; with `power` the whole machine, and what its journals' disk had
-        not synced.
+        """Kill the peer at once. With `power`, the machine also loses its unsynced writes.
 
-        What its tasks still do until they have ended reaches nobody: `buried` waits for that.
+        The peer's trio tasks run on briefly, without any visible effect. `buried` waits for them.
         """
         if not self.up or self.killed:
             return
@@ -309,26 +312,27 @@ class Host(Machine):
 
     @property
     def _kept(self) -> Path:
-        """Where the home is while a killed peer's tasks end."""
+        """The folder to which the home is moved while a killed peer's tasks end."""
         return self.home.with_name(f"{self.name}.kept")
 
     async def buried(self) -> None:
-        """Until nothing is left of a killed peer; then the machine can be started again."""
+        """Wait until a killed peer's tasks have ended, so that the machine can be restarted."""
         await self._buried.wait()
 
     async def kill(self, *, power: bool = False, silent: bool | None = None) -> None:
-        """`crash`, and wait until nothing is left of the peer."""
+        """Call `crash`, and wait until the peer's tasks have ended."""
         self.crash(power=power, silent=silent)
         if self.killed:
             await self.buried()
 
     async def leave(self) -> None:
-        """`grid leave`: it drains, and stops."""
+        """Simulate `grid leave`, which drains the peer's work and then stops the peer."""
         self.setting.trace.add("leave", self.name)
         with trio.move_on_after(END_S) as patience:
             await self._serves_or_ended()
             if not self._ended.is_set():
-                with contextlib.suppress(ControlError):  # it ended before it could say so
+                # The peer may exit before it replies.
+                with contextlib.suppress(ControlError):
                     await self.ask("leave", {})
             await self._ended.wait()
         if patience.cancelled_caught:
@@ -337,7 +341,9 @@ class Host(Machine):
         self.peer = None
 
     async def _serves_or_ended(self) -> None:
-        """Nobody can tell a peer to leave that is still starting."""
+        """Wait until the peer accepts requests or has ended. A starting peer can't be asked to
+        leave.
+        """
         async with trio.open_nursery() as nursery:
 
             async def until(event: trio.Event) -> None:
@@ -348,7 +354,7 @@ class Host(Machine):
             nursery.start_soon(until, self._ended)
 
     async def stop(self) -> None:
-        """SIGTERM: the peer ends by itself."""
+        """Simulate SIGTERM, on which the peer shuts itself down."""
         assert self.peer is not None
         self.peer.stop.cancel()
         with trio.move_on_after(END_S) as patience:
@@ -363,7 +369,7 @@ class Host(Machine):
         params: dict[str, Any],
         event: Callable[[str, dict[str, Any], bytes], None] = lambda *_: None,
     ) -> Any:
-        """What this machine's user asks of the peer. Raises ControlError."""
+        """Send a request to the peer as this machine's user. Raises ControlError."""
         handler = self.handlers.get(method)
         if handler is None:
             raise ControlError("no-peer", f"no peer runs on {self.name}")
@@ -401,7 +407,10 @@ class Host(Machine):
 
 
 def memberships(rng: random.Random) -> Callable[[Identity], Membership]:
-    """A grid whose root lets everybody in itself: chains of one, cheap to check."""
+    """Return a function that admits a machine to a new grid.
+
+    The root key signs each certificate directly, so chains have length one and are cheap to check.
+    """
     root = Identity.from_seed(rng.randbytes(32))
 
     def admit(identity: Identity) -> Membership:

@@ -1,13 +1,17 @@
-"""The properties that make consensus what it is, checked from outside over all members of one
-group: for simulations.
+"""Checks Raft's safety properties across all members of one simulated group.
 
-Figure 3.2 of the dissertation, and what stands behind it: Election Safety, Leader Append-Only, Log
-Matching, Leader Completeness, State Machine Safety; one vote a term; terms, commit indexes and
-journals never go back; what is committed is on a majority's disks at that moment. `Checker` is told
-of each effect when it has been carried out (what was only decided, and lost in a crash, did not
-happen) and raises Violation at once. A log's identity up to an entry is one hash over all of it, so
-that each check costs the entries that are new, not the log. What a journal held before it was lost
-counts as held.
+Figure 3.2 of Diego Ongaro's dissertation lists five properties: Election Safety, Leader
+Append-Only, Log Matching, Leader Completeness and State Machine Safety. This module also checks the
+rules on which they rest:
+
+- A member votes at most once in a term.
+- Terms, commit indexes and journals (the members' stored state) never go back.
+- An entry is on a majority's disks when it is committed. A journal that was lost still counts with
+  the entries that it held.
+
+The simulation reports each effect to `Checker` after carrying it out, so an effect that was lost in
+a crash does not count. `Checker` raises Violation at once. A log up to an entry is identified by
+one chained hash, so the cost of a check depends only on the number of new entries.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ class Violation(Exception):
 
 @dataclass(slots=True)
 class History:
-    """One log as hashes: chain[i] stands for entry base + i and all before it."""
+    """One log as hashes. `chain[i]` covers entry `base + i` and all entries before it."""
 
     base: int = 0
     chain: list[bytes] = field(default_factory=lambda: [b""])
@@ -58,7 +62,7 @@ class History:
         return self.base + len(self.chain) - 1
 
     def at(self, index: int) -> bytes | None:
-        """The log's identity up to an entry, None if it isn't in the history."""
+        """Return the hash of the log up to `index`, or None if this history lacks that entry."""
         return self.chain[index - self.base] if self.base <= index <= self.last else None
 
 
@@ -68,7 +72,7 @@ def _link(before: bytes, entry: Entry) -> bytes:
 
 
 class Checker:
-    """The group's history. One for each group (each branch); members are named by node id."""
+    """Checks the history of one Raft group. Members are identified by their node ids."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, NodeId] = {}
@@ -86,7 +90,7 @@ class Checker:
     # ---- what happens ----
 
     def started(self, node: NodeId, durable: Durable) -> None:
-        """A process began from this journal."""
+        """Record that a member's process has started with the stored state `durable`."""
         disk = self._disks.setdefault(node, History())
         if disk.last != durable.last_index or self._hard.get(node, HardState()) != durable.hard:
             raise Violation(
@@ -96,12 +100,12 @@ class Checker:
         self._seen.pop(node, None)
 
     def torn(self, node: NodeId, records: Iterable[Record]) -> None:
-        """Of a Persist only these records got to the disk; the process died."""
+        """Record that a member died during a write, and that only `records` reached its disk."""
         for record in records:
             self._on_disk(node, record)
 
     def did(self, raft: RaftBase, effect: Effect) -> None:
-        """The effect was carried out (a Persist: is on disk)."""
+        """Check an effect that was carried out. For a Persist, this means that it is on disk."""
         self._state(raft)
         match effect:
             case Persist():
@@ -251,7 +255,7 @@ class Checker:
             self._extend(self._disks.setdefault(node, History()), record)
 
     def _extend(self, history: History, record: Appended | Snapshot) -> None:
-        """Follow one record, and check Log Matching for what is new."""
+        """Add one record to `history`, and check Log Matching for the new entries."""
         if isinstance(record, Snapshot):
             identity = self._known.setdefault(
                 (record.index, record.term), b"snapshot %d" % record.index
@@ -274,7 +278,7 @@ class Checker:
 
 
 def matching(logs: Iterable[RaftBase]) -> None:
-    """Log Matching by its definition, pair by pair: slow, for small groups."""
+    """Check Log Matching directly on each pair of logs. This is slow, so use it on small groups."""
     members = list(logs)
     for position, one in enumerate(members):
         for other in members[position + 1 :]:

@@ -1,4 +1,4 @@
-"""Who is part of one run: its machines, its jobs, and the checker of the jobs' logs."""
+"""Holds the participants of one simulation: its machines, its jobs, and the checker of job logs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from simulations.setting import Setting
 
 @dataclass
 class SimJob:
-    """A job as the world knows it."""
+    """The simulation's record of one job."""
 
     number: int
     spec: scenario.Job
@@ -30,7 +30,7 @@ class SimJob:
 
 
 class Scene(Setting):
-    """What faults act on and checkers look at."""
+    """The state of a simulation, which injected faults change and checkers inspect."""
 
     def __init__(
         self,

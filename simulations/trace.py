@@ -1,4 +1,4 @@
-"""What happened in a world, line by line; always hashed, shown on demand."""
+"""Records the events of a simulation as lines, which are hashed and can also be shown."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import trio
 
 
 class Trace:
-    """`show`: gets each line as it happens."""
+    """A running hash of a simulation's events. `show`, if given, is called with each line."""
 
     def __init__(self, show: Callable[[str], None] | None = None) -> None:
         self.lines = 0
@@ -17,7 +17,7 @@ class Trace:
         self._show = show
 
     def add(self, kind: str, *what: object) -> None:
-        """One event."""
+        """Record one event, with the virtual time."""
         line = f"{trio.current_time():.6f} {kind} {' '.join(map(str, what))}\n"
         self.lines += 1
         self._hash.update(line.encode())
@@ -26,10 +26,10 @@ class Trace:
 
     @property
     def digest(self) -> str:
-        """Of all lines."""
+        """The hash of all lines so far."""
         return self._hash.hexdigest()
 
 
 def digest(data: bytes) -> str:
-    """A short name for bytes."""
+    """Return a short hash of `data`, for use in a line of the trace."""
     return hashlib.blake2b(data, digest_size=4).hexdigest()

@@ -1,4 +1,7 @@
-"""`python -m benchmarks data [PART [OPTIONS]]`: all parts at full size, or one of them."""
+"""Runs the data benchmarks: `python -m benchmarks data [PART [OPTIONS]]`.
+
+Without a PART, all parts run at full size.
+"""
 
 from __future__ import annotations
 

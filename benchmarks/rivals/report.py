@@ -1,6 +1,8 @@
-"""What a run found: ratios first, then a table a row; the same as JSON.
+"""Formats the results of a comparison between engines, as text or as JSON.
 
-Every figure is the median of the rounds, with the least and the largest beside it.
+A row is one benchmark, and a round is one repetition of it. A bar is a target that a figure or a
+ratio should reach. The text shows the bars first, and then one table for each row. Every figure is
+the median of the rounds, with the smallest and the largest value beside it.
 """
 
 from __future__ import annotations
@@ -19,19 +21,19 @@ from benchmarks.rivals.rows import Bar, Metric, Round, Row
 
 SCHEMA = 1
 FEW_ROUNDS = 3
-"""With fewer a spread says little."""
+"""With fewer rounds than this, the spread of the values says little."""
 
 
 @dataclass
 class Found:
-    """All rounds of one row."""
+    """The results of all rounds of one row."""
 
     row: Row
     rounds: list[dict[str, Mapping[str, Any]]] = field(default_factory=list)
     failures: dict[str, str] = field(default_factory=dict)
 
     def engines(self) -> list[str]:
-        """Who measured something, or failed, in the table's order."""
+        """Return the engines that measured something or failed, in the table's order."""
         return [
             name
             for name in ENGINES
@@ -39,13 +41,13 @@ class Found:
         ]
 
     def samples(self, engine: str, key: str) -> list[Any]:
-        """One figure of every round that has it."""
+        """Return the engine's value for `key` from every round that has one."""
         found = (dig(each.get(engine, {}), key) for each in self.rounds)
         return [value for value in found if value is not None]
 
 
 def dig(values: Any, key: str) -> Any:
-    """Look up "a.b"."""
+    """Look up a dotted key such as "a.b" in nested mappings. Return None if it is missing."""
     for part in key.split("."):
         if not isinstance(values, Mapping):
             return None
@@ -54,12 +56,12 @@ def dig(values: Any, key: str) -> Any:
 
 
 def number(value: float, digits: int) -> str:
-    """For people."""
+    """Format a number with thousands separators."""
     return f"{value:,.{digits}f}"
 
 
 def spread(samples: Sequence[float], digits: int) -> str:
-    """Median [least-largest]."""
+    """Format the samples as "median [smallest-largest]"."""
     middle = number(statistics.median(samples), digits)
     if len(samples) < 2:
         return middle
@@ -67,7 +69,7 @@ def spread(samples: Sequence[float], digits: int) -> str:
 
 
 def machine() -> dict[str, Any]:
-    """Where and when."""
+    """Return the date and a description of this machine."""
     model = ""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
@@ -83,7 +85,7 @@ def machine() -> dict[str, Any]:
 
 
 def versions(engines: Sequence[str]) -> dict[str, str]:
-    """Of all packages that took part."""
+    """Return the versions of the packages that these engines use."""
     found: dict[str, str] = {}
     for name in engines:
         found.update(engine_class(name).versions())
@@ -91,7 +93,7 @@ def versions(engines: Sequence[str]) -> dict[str, str]:
 
 
 def judged(bar: Bar, rounds: Sequence[Round]) -> dict[str, Any]:
-    """A bar's value in each round, and whether their median reaches it."""
+    """Return a bar's value in each round, and whether the median value reaches the target."""
     values = [value for each in rounds if (value := bar.value(each)) is not None]
     middle = statistics.median(values) if values else None
     return {
@@ -101,7 +103,7 @@ def judged(bar: Bar, rounds: Sequence[Round]) -> dict[str, Any]:
 
 
 def verdicts(found: Sequence[Found]) -> str:
-    """The bars of all rows."""
+    """Return a table of all rows' bars, which says whether each was reached."""
     lines = [("measure", "ratio or figure", "median [spread]", "bar", "reached")]
     for each in found:
         for bar in each.row.bars:
@@ -113,7 +115,7 @@ def verdicts(found: Sequence[Found]) -> str:
 
 
 def cell(found: Found, engine: str, metric: Metric) -> str:
-    """One engine's figure."""
+    """Format one engine's figure for a metric."""
     samples = found.samples(engine, metric.key)
     if not samples:
         return "-"
@@ -123,7 +125,7 @@ def cell(found: Found, engine: str, metric: Metric) -> str:
 
 
 def beside(found: Found, engine: str, metric: Metric) -> str:
-    """How many times as good ours is: the median over the rounds of both."""
+    """Return the factor by which peergrid beats `engine`, as the median over the rounds."""
     ours = next((name for name in OURS if found.samples(name, metric.key)), "")
     if not metric.better or not ours or engine == ours:
         return ""
@@ -136,7 +138,7 @@ def beside(found: Found, engine: str, metric: Metric) -> str:
 
 
 def table(found: Found) -> str:
-    """One row's engines."""
+    """Return the table for one row, with a line for each engine."""
     metrics = [
         metric
         for metric in found.row.metrics
@@ -156,12 +158,12 @@ def table(found: Found) -> str:
 
 
 def short(text: str) -> str:
-    """Failures fit on a line."""
+    """Shorten a failure's message to fit on a line."""
     return text if len(text) <= 100 else text[:97] + "..."
 
 
 def aligned(lines: Sequence[Sequence[str]]) -> str:
-    """Columns."""
+    """Format lines of cells as aligned columns."""
     widths = [max(len(line[column]) for line in lines) for column in range(len(lines[0]))]
     return "\n".join(
         "  ".join(text.ljust(width) for text, width in zip(line, widths, strict=True)).rstrip()
@@ -170,7 +172,7 @@ def aligned(lines: Sequence[Sequence[str]]) -> str:
 
 
 def disagreements(found: Sequence[Found]) -> list[str]:
-    """Engines whose results differ from the others' (told by "check")."""
+    """Describe each row in which the engines' results (their "check" values) differ."""
     told: list[str] = []
     for each in found:
         checks: dict[str, list[str]] = {}
@@ -191,7 +193,7 @@ def as_json(
     absent: Sequence[str],
     options: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """The whole run."""
+    """Return all results of the run as an object for JSON."""
     return {
         "schema": SCHEMA, "machine": machine(), "versions": versions(engines), "options": dict(options), "absent": list(absent),
         "disagreements": disagreements(found),

@@ -322,7 +322,7 @@ def _detach(home: Home, options: JoinOptions) -> dict[str, Any]:
     """Start the peer as a background process, and return its "ready" event."""
     from cli.peer_process.spawn import start_peer, wait_ready
 
-    # If a peer is already running, taking its lock fails here with a clear message.
+    # If a peer is already running, taking the home's lock fails here with a clear message.
     with home.lock():
         pass
     with contextlib.suppress(OSError):

@@ -93,7 +93,8 @@ def _export(file: str) -> None:
         "Anyone who has the key is an admin of the grid."
     )
     console.say(
-        f"To use it: grid keys import FILE. If it gets lost: grid revoke {short(made['id'])}", "dim"
+        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(made['id'])}",
+        "dim",
     )
 
 

@@ -34,8 +34,8 @@ PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
 BAR_CHARS = 24
 USUAL = ("driver", "installing", "starting")
-"""The codes of the reasons for waiting that need no action from the user. These reasons are shown
-dimmed, and all others in yellow.
+"""The codes for ordinary causes of waiting, which need no action from the user. These causes are
+shown dimmed, and all others in yellow.
 """
 
 
@@ -45,8 +45,8 @@ class Progress:
     def __init__(
         self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True
     ) -> None:
-        """If `lasting` is false, show only temporary lines on a terminal, and print nothing
-        else.
+        """If `lasting` is false, draw only the temporary lines on a terminal, and print no line
+        that would stay.
         """
         self._console = console
         self._now = now
@@ -79,7 +79,8 @@ class Progress:
     def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
         now_s = self._now()
         self._stages, self._machines = stages, machines
-        # A long-running job can create stages indefinitely, so forget those that are not listed.
+        # A long-running job can create stages indefinitely, so forget the stages that the latest
+        # progress event does not list.
         if len(self._began) > 2 * len(stages) + STAGES_SHOWN:
             listed = {int(stage["index"]) for stage in stages}
             self._began = {index: began for index, began in self._began.items() if index in listed}

@@ -30,8 +30,8 @@ from dht.kademlia.protocol import Protocol
 from dht.kademlia.rpc import Unanswered
 
 ALPHA = 5
-"""The number of requests in flight. The Kademlia paper's 3 is too slow when a third of the grid is
-down.
+"""The number of requests in flight. The Kademlia paper uses 3, which makes lookups too slow when a
+third of the grid is down.
 """
 SLOW_S_MIN = 0.15
 """The minimum wait before a request counts as slow, because even a nearby process can pause."""

@@ -87,9 +87,9 @@ class Contents:
                 tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
             )
             outcome = await node.catalogue.commit(write, job)
-            # A holder promises to keep a requested copy for LEASE_S. After that, it may delete the
-            # copy as garbage if a deleted file had the same content. A slow write may have
-            # outlasted that promise, so we request the copies again.
+            # A holder promises to keep a requested copy for LEASE_S. After that, it may mistake the
+            # copy for the remains of a deleted file with the same content, and delete it. A slow
+            # write may have outlasted the promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())
@@ -101,7 +101,7 @@ class Contents:
                 node.overseer.start_soon(self._abandon, tuple(contents.values()), job)
 
     async def _abandon(self, contents: tuple[Content, ...], job: bytes) -> None:
-        """Have the copies of a failed write deleted.
+        """Arrange for the copies of a failed write to be deleted.
 
         The copies are recorded in the catalogue without a path, which marks them as garbage.
         """

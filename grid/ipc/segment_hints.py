@@ -40,8 +40,9 @@ def write(path: str | os.PathLike[str], stages: Iterable[StageCuts]) -> None:
 
 
 class Record:
-    """The hints that were read from the file at `path`. There are none if `path` is "" or
-    unreadable.
+    """The hints that were read from the file at `path`.
+
+    There are no hints if `path` is "" or the file can't be read.
     """
 
     def __init__(self, path: str) -> None:

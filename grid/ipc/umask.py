@@ -1,12 +1,12 @@
-"""Makes a job's output files get the same permissions as if the script had run locally.
+"""Gives a job's output files the same permissions as if the script had run locally.
 
-Every process of a job runs with the umask of the user who submitted it, so that a file's mode
+Every process of a job runs with the umask of the user who submitted the job, so that a file's mode
 doesn't depend on the machine that ran the task.
 
-When the job ends, the mode that the script asked for is recorded for each file. If a file has the
-default mode (0o666 or 0o777) minus the umask, the default is recorded. Any other mode, such as
-0o600, is recorded unchanged. The command that downloads the file passes the recorded mode to
-open(2). The kernel then applies the downloading user's umask, or the folder's default ACL.
+When the job ends, the mode that the script asked for is recorded for each file. If a file's mode is
+what the umask leaves of a default mode (0o666 or 0o777), that default is recorded. Any other mode,
+such as 0o600, is recorded unchanged. The command that downloads the file passes the recorded mode
+to open(2). The kernel then applies the downloading user's umask, or the folder's default ACL.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ def current() -> int:
 
 
 def of_job(variables: Mapping[str, str]) -> int | None:
-    """Return the umask in a job's `variables`, or None. Bits that restrict the owner are
-    cleared.
+    """Return the umask in a job's `variables`, or None if they have none.
+
+    Any bits that would take permissions from a file's owner are cleared.
     """
     text = variables.get(VARIABLE, "")
     return int(text, 8) & 0o077 if re.fullmatch("[0-7]{1,4}", text) else None

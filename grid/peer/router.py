@@ -218,9 +218,9 @@ class JobMessages:
         If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
         lists those features.
         """
-        # `Access.check` has just confirmed that the peer has the features that the job needs now,
-        # so read that list before choosing tasks. The job may need another feature by the time the
-        # answer is ready, but the chosen tasks can't depend on it.
+        # `Access.check` has just confirmed that the peer has every feature that the job needs so
+        # far, so read the list of needs before choosing tasks. The job may gain another need by the
+        # time the answer is ready, but the chosen tasks can't depend on that new feature.
         job = JobId(message.job)
         known = self.jobs.led.get(job) or self.jobs.board.get(job)
         if known is None and job in self.helper.jobs:

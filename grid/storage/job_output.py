@@ -69,8 +69,8 @@ class JobLog:
     def _save_missing(self) -> None:
         """Save the list of gaps, so that it survives a restart of the peer.
 
-        Errors are ignored. The likely cause is a full disk, in which case the end of the output
-        could not be stored either.
+        Errors, such as a full disk, are ignored. The list in memory stays correct, and the next
+        change to the gaps tries to save it again.
         """
         with contextlib.suppress(OSError):
             if self._missing:
@@ -208,8 +208,8 @@ class JobOutput:
         abandoned (see `JobLog.shorten`).
         """
         self.filling: bytes | None = None
-        """The id of the job's history (its branch) for which gaps in the output are being fetched
-        from other peers, or None if no fetch is running.
+        """The id of the branch whose missing output is being fetched from other peers, or None if
+        no fetch is running.
         """
         self.version = 0
 
@@ -242,8 +242,9 @@ class JobOutput:
         self.changed()
 
     def hold(self, held_from: tuple[int, int] | None) -> None:
-        """Withhold the output from these positions of stdout and stderr on. None shows all
-        output.
+        """Withhold all output that comes after the given positions in stdout and stderr.
+
+        If `held_from` is None, all output is shown.
         """
         if held_from != self.held_from:
             self.held_from = held_from

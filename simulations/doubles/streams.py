@@ -1,11 +1,10 @@
-"""Streams of the in-memory network: TCP's manners without a kernel.
+"""The streams of the simulated network, which behave like TCP connections but live in memory.
 
-Rules this file keeps:
-
-- bytes arrive in order, each after the link's latency; a full buffer makes the sender wait;
-- a close is an EOF, a close with unread input or the death of the process a reset
-  (`trio.BrokenResourceError`); what came before a reset can still be read, as on Linux;
-- a cut link is silence, not an error, and what was sent into it arrives after it heals.
+- Bytes arrive in order, after the link's latency. A full buffer makes the sender wait.
+- Closing a stream normally gives the other end an EOF. If there is unread input, or the process
+  dies, the other end gets a reset (`trio.BrokenResourceError`) instead. As on Linux, data that
+  arrived before a reset can still be read.
+- A cut link causes no error. Data that is sent over it arrives once the link is restored.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ import trio
 from trio.abc import HalfCloseableStream
 
 STREAM_BUFFER_BYTES = 256 << 10
-"""Bytes under way in one direction of a stream; then the sender waits."""
+"""The most bytes in transit in one direction of a stream. Beyond that, the sender waits."""
 RECEIVE_BYTES = 65_536
-"""What one receive returns at most when the caller names no limit."""
+"""The most bytes that one receive returns if the caller gives no limit."""
 
 
 _numbers = itertools.count()
 
 
 class World(Protocol):
-    """What streams ask of the network they run in."""
+    """The part of the simulated network that streams use."""
 
     changed: trio.Event
 
@@ -40,7 +39,7 @@ class World(Protocol):
 
 
 class Host(Protocol):
-    """What streams ask of the host at their end."""
+    """The part of a simulated machine that its streams use."""
 
     name: str
     streams: dict[int, MemoryStream]
@@ -80,7 +79,7 @@ class Pipe:
         return not self.world.is_cut(self.source, self.target)
 
     def next_event_s(self) -> float:
-        """When the receiver should look again; infinity while the link is cut."""
+        """Return when the receiver should check again, or infinity if the link is cut."""
         at_s = self.chunks[0][0] if self.chunks else math.inf
         if self.eof_at_s is not None and self.eof_at_s < at_s:
             at_s = self.eof_at_s
@@ -140,8 +139,9 @@ class MemoryStream(HalfCloseableStream):
 
     def _push(self, data: bytes) -> None:
         if self._out.dead and self._out.world.is_cut(self._out.source, self._out.target):
-            self._out.waiting_bytes += len(data)  # into the dark: nothing is acknowledged
-        # the far end is closed: the data meets nobody and is answered with a reset
+            # The data is never acknowledged, so it stays in the buffer.
+            self._out.waiting_bytes += len(data)
+        # The other end is closed, so it answers the data with a reset.
         elif self._out.dead:
             if self._in.reset_at_s is None:
                 self._in.reset_at_s = self._out.arrival_s() + self._out.world.delay_s(
@@ -152,7 +152,8 @@ class MemoryStream(HalfCloseableStream):
             at_s = self._out.arrival_s(len(data))
             self._out.chunks.append((at_s, data))
             self._out.waiting_bytes += len(data)
-            if self._out.reader is not None:  # it need not wake only to sleep again
+            # Move the receiver's deadline, so that it doesn't wake before the data arrives.
+            if self._out.reader is not None:
                 self._out.reader.deadline = min(self._out.reader.deadline, at_s)
 
     async def _wait(self, pipe: Pipe, at_s: float | None) -> None:
@@ -188,7 +189,7 @@ class MemoryStream(HalfCloseableStream):
             self._receiving = False
 
     def _pull(self, max_bytes: int) -> bytes | None:
-        """What has arrived, b"" for the end, None for nothing yet."""
+        """Return the bytes that have arrived, None if there are none yet, or b"" at EOF."""
         pipe, now_s = self._in, trio.current_time()
         if pipe.world.is_cut(pipe.source, pipe.target):
             return None
@@ -212,7 +213,7 @@ class MemoryStream(HalfCloseableStream):
     async def _wait_input(self) -> None:
         pipe = self._in
         if pipe.world.is_cut(pipe.source, pipe.target):
-            # a healed link, or something that happens at this end
+            # Wait until the link is restored or the state of this end changes.
             async with trio.open_nursery() as nursery:
                 for event in (pipe.world.changed, pipe.changed):
                     nursery.start_soon(_first_of, event, nursery.cancel_scope)
@@ -242,7 +243,7 @@ class MemoryStream(HalfCloseableStream):
         self._closed = True
         self._host.streams.pop(id(self), None)
         self._in.dead = True
-        # arrives after the close: answered with a reset then
+        # Data that is still in transit will arrive after the close, and cause a reset then.
         late = bool(self._in.chunks) and not reset
         self._in.chunks.clear()
         if not silent:

@@ -1,7 +1,8 @@
-"""Worlds in which the workers of a tenth of the machines lie, under `--verify quorum:2`.
+"""Simulates grids in which a tenth of the machines return wrong results, under `--verify quorum:2`.
 
-The user submits one job, and again whenever it fails because a liar's results were used. Runs and
-wrong results are counted in the workers and the script, not by the peers.
+The user submits one job, and submits it again whenever it fails because a liar's results were used.
+The simulated workers and script count the runs and the wrong results, so the figures don't depend
+on what the peers report.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ from simulations.scene import SimJob
 
 
 class Saboteur(NamedTuple):
-    """It spoils a `share` of its runs after the first `honest` of each job. colludes: all in the
-    same way.
+    """The behaviour of a lying machine.
+
+    In each job, its first `honest` runs are correct, and it falsifies a `share` of the later ones.
+    If `colludes` is true, all liars return the same wrong value.
     """
 
     share: float
@@ -43,7 +46,7 @@ KINDS = {
 
 
 class _Checks(Checks):
-    """A job may print a wrong sum here, and fail for it: that is counted instead."""
+    """Checks that allow a job to print a wrong sum or to fail, since the experiment counts both."""
 
     def _compare(self, job: SimJob, who: str, fd: int, at: int, data: bytes) -> None:
         pass
@@ -73,7 +76,7 @@ class _World(world.World):
         self._kind = kind
         self._over = False
         self._runs: Counter[str] = Counter()  # by peer
-        self._tally: Counter[str] = Counter()  # both of the latest job
+        self._tally: Counter[str] = Counter()  # Both counters cover only the latest job.
 
     @property
     def _liars(self) -> list[str]:
@@ -122,7 +125,11 @@ class _World(world.World):
 
 
 def run(kind: str, seed: int, peers: int, tasks: int) -> world.Report:
-    """Run one world. Its counter "late runs" is of the second half of the job that finished."""
+    """Run one simulation.
+
+    The counter "late runs" counts the runs of the second half of the tasks, in the job that
+    finished.
+    """
     job = scenario.Job(
         "eager", tasks=tasks, mean_s=0.01, submitter=0, replicas=3, verify="quorum:2"
     )
@@ -131,7 +138,7 @@ def run(kind: str, seed: int, peers: int, tasks: int) -> world.Report:
 
 
 def line(kind: str, reports: list[world.Report], tasks: int) -> str:
-    """Return the figures of some worlds of one kind."""
+    """Return a line with the combined figures of several simulations of one kind of liar."""
     total: Counter[str] = Counter()
     for report in reports:
         total.update(report.counters)

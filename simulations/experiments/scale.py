@@ -1,12 +1,15 @@
-"""How load grows with the number of peers: one job on 100 and on 1,000 machines under office churn,
-the same work for each.
+"""Measures how load grows with the number of peers, by simulating one job on 100 and on 1,000.
 
-What an ordinary peer sends, receives and remembers may grow no faster than log n; the load of the
-leader, and of the few that hold a replica of its log, may follow completions, but not the number of
-peers. Rules: the worlds are like all others (checked, replayable); figures are of the time from the
-job's submit to its end, and a request counts as two messages, its answer being one; rates are of
-the time that a peer was up, connections and entries means over that time; whoever led or held a
-replica at any sample is no ordinary peer.
+The work per machine is the same in both runs, and machines come and go as in an office. The traffic
+and the state of an ordinary peer may grow no faster than log n. The load on the job's leader, and
+on the few peers with a replica of its log, may grow with the number of completed tasks but not with
+the number of peers.
+
+- The simulations are checked and replayable, like all others.
+- Figures cover the time from the job's submission to its end.
+- A request and its answer count as two messages.
+- Rates, and the mean numbers of connections and table entries, cover only a peer's uptime.
+- A peer is ordinary if no sample found it leading the job or holding a replica.
 """
 
 from __future__ import annotations
@@ -24,12 +27,15 @@ from simulations import scenario, world
 SAMPLE_S = 0.5
 BUSY_SHARE = 0.9
 UP_SHARE_MIN = 0.25
-"""Of the job's time: machines that were up for less don't count for the maxima."""
+"""A machine that was up for less than this share of the job's time is left out of the maxima."""
 
 
 @dataclass
 class Figures:
-    """Of one world. Rates are messages per second, connections and entries means."""
+    """The results of one simulation.
+
+    Rates are in messages per second. The numbers of connections and entries are means.
+    """
 
     peers: int
     report: world.Report
@@ -51,7 +57,7 @@ class Figures:
 
 @dataclass
 class Seen:
-    """One machine, sampled."""
+    """The samples taken of one machine."""
 
     samples: int = 0
     connections: int = 0
@@ -60,7 +66,7 @@ class Seen:
     role: int = 0  # 1: held a replica, 2: led
 
     def look(self, peer: Peer) -> None:
-        """Once a SAMPLE_S, while the job goes on."""
+        """Take one sample. This is called every SAMPLE_S while the job runs."""
         self.samples += 1
         self.connections += len(peer.mesh.connected())
         self.remembered += len(peer.mesh._book) + len(peer.mesh._remotes) + len(peer.board)
@@ -69,7 +75,7 @@ class Seen:
 
 
 class ScaleWorld(world.World):
-    """Measures while it runs."""
+    """A simulation that samples its machines while it runs."""
 
     def __init__(self, *arguments: object, **options: object) -> None:
         super().__init__(*arguments, **options)  # type: ignore[arg-type]
@@ -181,13 +187,13 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
 
 
 def compare(seed: int, sizes: tuple[int, int] = (100, 1000)) -> list[Figures]:
-    """The scale run: a tenth of the machines with a tenth of the work, and all."""
+    """Run a small and a large simulation, with the same work per machine."""
     tasks = scenario.load("scale").job[0].tasks
     return [measure(size, tasks * size // sizes[-1], seed) for size in sizes]
 
 
 def table(found: list[Figures]) -> str:
-    """For people, with each figure's growth; log n grows by log(n2)/log(n1)."""
+    """Format the figures as a table, with each figure's growth and the growth of log n."""
     small, large = found[0], found[-1]
     allowed = math.log(large.peers) / math.log(small.peers)
     lines = [f"{'':34}" + "".join(f"{figures.peers:>12}" for figures in found) + f"{'growth':>10}"]

@@ -1,5 +1,6 @@
-"""The threads of a driver: the reader runs none of the user's code, and its faults end all
-waits.
+"""Tests the threads of a driver, the process that runs a job's script.
+
+The thread that reads messages must run none of the user's code. If it fails, all waits must end.
 """
 
 import concurrent.futures
@@ -47,7 +48,7 @@ def test_interrupt_ends_a_wait_and_the_result_still_comes(peer):
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     threading.Thread(target=interrupt).start()
-    # A background shell ignores it.
+    # A process that a shell starts in the background ignores SIGINT, so install the handler.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):

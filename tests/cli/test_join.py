@@ -1,4 +1,4 @@
-"""`grid join`: foreground and background, what is printed when, settings, signals."""
+"""Tests `grid join` in the foreground and background: its output, settings and signals."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def test_reader_of_the_first_line_goes_away(grid: Grid) -> None:
         assert process.stderr is not None
         assert "Serving" in process.stderr.readline()
         process.stdout.close()
-        # the fake reports a fresh invite then
+        # This request makes the fake peer report a fresh invite.
         assert grid("invite", "--uses", "77").returncode == 0
         assert "That invite was used" in "".join(process.stderr.readline() for _ in range(3))
         assert grid("leave").returncode == 0

@@ -1,4 +1,4 @@
-"""Each window of a stream is shown once, whoever dies."""
+"""Tests that each window of a stream is shown exactly once, whichever machine dies."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers]:
 
 
 def hour(per_s: int) -> list[str]:
-    """Events that are out of order by less than 5 seconds."""
+    """Return an hour of events, which are out of order by less than 5 seconds."""
     rng = random.Random(1)
     return [
         f"{second + rng.randrange(500) / 100} {rng.choice('abc')}\n"
@@ -106,7 +106,7 @@ def test_three_leaders_die_in_an_hour_of_events(
     assert done.out == serial(lines)
     assert done.err.startswith("grid: 1 event came too late")
     assert done.err.count("too late") == 1
-    # without checkpoints a replay may tell of other batches
+    # Without checkpoints, a restarted script may read different batches and print more warnings.
     assert state == "None" or done.err.count("\n") == 1
 
 

@@ -1,4 +1,7 @@
-"""The faults of the kademlia package as shipped, each with the test that keeps it mended."""
+"""Regression tests for the faults of the `kademlia` package, on which our DHT is built.
+
+The quoted comment above a test describes the fault in the original package.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ from tests.dht.world import (
 
 
 def protocol_of(node: Node) -> Protocol:
-    """The inside of a node, for tests that look at tables."""
+    """Return a node's internal protocol object, for tests that inspect its tables."""
     return node._protocol
 
 
@@ -240,7 +243,7 @@ async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.Mon
         )
         stored = _count_stores(grid)
         await trio.sleep(60)
-        # the issuer's renewal, and what little the tables' changes ask for
+        # Allow for the issuer's renewal, and for the few stores that routing table changes cause.
         assert 0 < stored() <= 20 * 8 * 3
         nursery.cancel_scope.cancel()
 
@@ -341,8 +344,7 @@ async def test_records_are_validated_on_store_and_on_read(autojump_clock: MockCl
 
         for record in bad:
             assert await told_a_lie(record) == [good]
-        # whatever has a signature that was checked before needs no second look: now only the liar
-        # answers
+        # Stop the honest node, so that only the liar answers.
         grid.stop(1)
         disbelieved = reader.counters["disbelieved_record"]
         for record in bad:
@@ -425,7 +427,8 @@ async def test_two_misses_do_not_evict_three_do(autojump_clock: MockClock) -> No
         protocol = protocol_of(grid.nodes[0])
         (known,) = protocol.router
         asked_s = trio.current_time()
-        for _ in range(5):  # one blip, however many requests it hits
+        # One brief outage counts once, however many requests it affects.
+        for _ in range(5):
             protocol.missed(known, asked_s)
         assert protocol.router.get(known) is not None
         await trio.sleep(2)  # asked again, and it lives
@@ -446,8 +449,8 @@ async def test_a_changed_address_is_accepted_with_proof_only(autojump_clock: Moc
         await grid.complete()
         protocol = protocol_of(grid.nodes[0])
         (known,) = protocol.router
-        # a recorded or forged datagram from elsewhere: signed right, but with a token of another
-        # address
+        # Send a replayed or forged datagram from a different address. Its signature is valid, but
+        # its token was issued for another address.
         mover = grid.membership(1)
         thief = await stranger(grid)
         token = protocol.rpc._tokens.give(mover.identity.public, known.address, trio.current_time())
@@ -473,7 +476,8 @@ async def test_a_record_dies_at_its_expiry_whoever_hands_it_on(autojump_clock: M
         await grid.complete()
         await grid.nodes[1].publish("test", bytes(20), b"v", 100)
         await trio.sleep(90)
-        await grid.start(5)  # it is handed on late in its life
+        # The new node receives the record shortly before the record expires.
+        await grid.start(5)
         await trio.sleep(5)
         assert len(await grid.nodes[5].lookup(bytes(20))) == 1
         await trio.sleep(20)
@@ -500,7 +504,8 @@ async def test_bootstrap_is_tried_until_somebody_is_there(autojump_clock: MockCl
         grid = memory_grid(nursery)
         node = await grid.start(1, [("h0", 4743)])
         with trio.fail_after(2):
-            await node.ready.wait()  # nobody there, and that is known soon
+            # The node soon finds out that no other node is there.
+            await node.ready.wait()
         await trio.sleep(120)
         assert node.contacts() == []
         await grid.start(0, [])
@@ -518,7 +523,7 @@ async def test_bootstrap_survives_heavy_loss(autojump_clock: MockClock, seed: in
         nursery.cancel_scope.cancel()
 
 
-# "80 B in, 724 B out"
+# "80 B in, 724 B out": a small request gets a large reply, which allows traffic amplification.
 
 
 async def test_no_answer_is_longer_than_its_question_before_the_address_is_proven(
@@ -578,7 +583,10 @@ async def test_a_stranger_with_a_proven_address_gets_nothing_but_who(
 
 
 async def test_a_recorded_datagram_is_worth_nothing_elsewhere(autojump_clock: MockClock) -> None:
-    """To another peer, in another grid, from another address, and as a goodbye said twice."""
+    """Replay a datagram to another peer, in another grid and from another address.
+
+    Also replay a goodbye message.
+    """
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(3)
@@ -713,7 +721,7 @@ async def test_no_clock_but_the_injected_ones_is_read(
 
 
 def test_one_seed_gives_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every datagram of a run on a bad network, byte for byte."""
+    """Two runs on a bad network with the same seed send the same datagrams, byte for byte."""
     monkeypatch.setattr(trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
 
     async def trace(seed: int) -> list[tuple[float, tuple[str, int], bytes]]:

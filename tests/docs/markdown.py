@@ -16,7 +16,10 @@ FENCE = re.compile(
 
 
 class Block(NamedTuple):
-    """A fenced block. `language` is all that follows its opening fence, as in "python fragment"."""
+    """A fenced code block.
+
+    `language` is the rest of the opening fence's line, such as "python fragment".
+    """
 
     language: str
     text: str
@@ -61,7 +64,7 @@ def links(text: str) -> list[str]:
 
 
 def anchors(text: str) -> set[str]:
-    """Return the anchors that GitHub gives to the headings. It numbers those that repeat."""
+    """Return the anchors that GitHub gives to the headings. Repeated headings get a number."""
     counts: Counter[str] = Counter()
     for heading in re.findall(r"^#{1,6} +(.+)$", FENCE.sub("", text), re.MULTILINE):
         words = re.sub(r"\]\([^)]*\)", "", heading.strip().lower())

@@ -1,4 +1,4 @@
-"""Identities, specs and announcements for the tests of this folder."""
+"""Builds identities, job specs and job announcements for use in tests."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""The functions that the grid replaces in users' processes: which they are, and that they change
-nothing.
-"""
+"""Tests which functions the grid patches in users' processes, and that they behave as before."""
 
 from __future__ import annotations
 
@@ -65,8 +63,9 @@ else:
 
 
 def replaced(found: dict[str, list[str]], script: Path) -> set[str]:
-    """Return the registry's names for what differs from a plain process, or our own if it has
-    none.
+    """Return the names of the functions that differ from those of a plain Python process.
+
+    A function has the name that the registry of patches gives it, if it is in the registry.
     """
     names = json.dumps(list(found))
     done = subprocess.run(
@@ -240,8 +239,8 @@ def test_hidden_folders_come_home_if_the_job_itself_has_made_them(one: Peer) -> 
 
 
 def test_a_patched_function_that_fails_keeps_no_frame_alive(one: Peer) -> None:
-    """Else a file that nobody closes is left to the garbage collector, which may drop its
-    buffer.
+    """A live frame would leave an unclosed file to the garbage collector, which may drop the file's
+    buffered data.
     """
     done = one.job(
         """

@@ -1,4 +1,7 @@
-"""grid:// kept by workers, one of which has altered code and no job."""
+"""Tests grid:// when its machines have the role `worker`, and one of them runs dishonest code.
+
+The dishonest machine takes part in no job.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,10 @@ FILES = {"a": b"1", "b": b"2"}
 
 
 async def grid_with_liar(world: World, replica: bool) -> tuple[Host, Host]:
-    """Return the leader and the liar: one of three replicas, or a sixth machine."""
+    """Return the leader and the liar.
+
+    The liar is one of three replicas if `replica` is true, and a sixth machine otherwise.
+    """
     hosts = await world.add(3 if replica else 6, workers=True)
     await hosts[0].put(FILES)
     leader = next(

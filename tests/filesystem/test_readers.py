@@ -1,4 +1,4 @@
-"""What libraries meet when they open a file through fsspec."""
+"""Tests the file objects that libraries get when they open a grid:// file through fsspec."""
 
 from __future__ import annotations
 

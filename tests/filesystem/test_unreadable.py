@@ -1,4 +1,7 @@
-"""A copy of the catalogue that can't be read is kept and reported, and the group replaces it."""
+"""Tests the handling of an unreadable copy of the catalogue, the list of files in grid://.
+
+The copy must be kept and reported, and the other replicas must replace it.
+"""
 
 from __future__ import annotations
 

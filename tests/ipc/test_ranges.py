@@ -1,4 +1,4 @@
-"""RangeSet against a plain set of integers."""
+"""Compares RangeSet with a plain set of integers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A fault ends what it happened in, and nothing else."""
+"""Tests that an internal error in a peer ends only the activity in which it happened."""
 
 from __future__ import annotations
 

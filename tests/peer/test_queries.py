@@ -1,5 +1,6 @@
-"""Questions about a job find whoever leads or keeps it, and follow it when that one goes: several
-registries, one fake mesh.
+"""Tests that a query about a job reaches a peer that leads or stores it, even if that changes.
+
+Each fake peer has a real job registry. The peers are connected by a fake network, `Mesh`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ Clock = trio.testing.MockClock
 
 
 class Lead:
-    """A leadership as the registry sees it."""
+    """A fake run of a job on its leader, as the registry sees it."""
 
     def __init__(self, peer: Peer, epoch: int) -> None:
         self.job, self.spec, self.epoch = JOB, SPEC, epoch
@@ -73,7 +74,7 @@ class Lead:
 
 
 class Peer:
-    """One registry."""
+    """A fake peer with one registry."""
 
     def __init__(self, world: World, me: PeerId, folder: Path) -> None:
         self.id, self.folder = me, folder / JOB.hex()
@@ -130,7 +131,7 @@ class Peer:
 
 
 class World:
-    """All peers, and who was asked what."""
+    """All peers, and a record of the requests that each received."""
 
     def __init__(self, folder: Path) -> None:
         self.asked: list[tuple[PeerId, str]] = []
@@ -143,14 +144,15 @@ class World:
         peer.gone.set()
 
     def tell(self, leader: Peer, epoch: int, version: int = 1, state: str = RUNNING) -> None:
-        """Everybody hears it."""
+        """Announce the job's leader and state to all peers."""
         for peer in self.peers.values():
             peer.heard(leader.id, epoch, version, state)
 
 
 class Mesh:
-    """Requests go straight to the other registry, as `grid.peer.router` hands them on; the dead
-    don't answer.
+    """Passes requests directly to the target's registry, as `grid.peer.router` does.
+
+    Dead peers don't answer.
     """
 
     def __init__(self, world: World, me: PeerId) -> None:
@@ -204,7 +206,8 @@ class Mesh:
 @pytest.fixture
 async def world(tmp_path: Path, autojump_clock: Clock) -> World:
     made = World(tmp_path)
-    await trio.sleep(60.0)  # nobody was started only just now
+    # Let time pass, so that no peer counts as recently started.
+    await trio.sleep(60.0)
     return made
 
 
@@ -301,7 +304,7 @@ async def test_long_poll_goes_over_to_the_new_leader(
 async def test_stopped_leader_is_left_when_news_name_another(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
-    """It does not answer, but its connection stands: a long poll of 20 s would wait for it."""
+    """A stopped leader keeps its connection but doesn't answer, so a long poll would take 20 s."""
     peers[0].lead(1)
     world.tell(peers[0], 1)
     async with trio.open_nursery() as nursery:
@@ -406,7 +409,7 @@ async def test_nobody_takes_over(autojump_clock: Clock, world: World, peers: lis
 
 
 def said(followed: Any, data: bytes) -> None:
-    """Output that was committed."""
+    """Add committed output to a followed job."""
     followed.replica.job_state.apply(Output(1, followed.output.stdout.length, data))
     followed.output.write_at(1, followed.output.stdout.length, data)
     followed.output.updated.unpark_all()

@@ -1,6 +1,7 @@
-"""A machine with nothing but POSIX runs scripts, submits, follows, works and keeps replicas.
+"""Tests that a machine with only POSIX facilities can do everything that a peer normally does.
 
-Each scenario runs twice: with Linux's facilities really removed from every process, and with the
+It must run scripts, submit and follow jobs, run tasks and keep replicas. Each scenario runs twice:
+once with Linux's facilities really removed from every process, and once with the environment
 variable that forces the fallbacks.
 """
 
@@ -52,7 +53,7 @@ PRINTED = "task 1\ntask 2\n[False, False] False\nabab\n[20971520]\nWorkerDied\n"
 
 @pytest.fixture(params=["removed", pytest.param("forced", marks=pytest.mark.long)])
 def posix(request, tmp_path, monkeypatch):
-    """An empty grid whose machines have only POSIX, with homes too deep for a socket's address."""
+    """Provide an empty grid of POSIX-only machines, whose paths are too long for a Unix socket."""
     environment = Peer.environment
     monkeypatch.setattr(
         Peer, "environment", lambda peer, **more: environment(peer, **more) | WAYS[request.param]

@@ -1,5 +1,7 @@
-"""Second copies of what runs too long: each rule of the core, the leader's side of it, then a stage
-with peers gone bad.
+"""Tests speculation, which starts a second copy of a task that runs for too long.
+
+The tests cover each rule, then the leader's use of the rules, and then whole stages of tasks on
+slow or stalled peers.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ EACH_S = 0.1
 
 
 class Watched:
-    """A scheduler whose own queue is empty: what its tasks' holders say is all it knows."""
+    """A scheduler with an empty queue, which knows only what the peers that hold its tasks
+    report.
+    """
 
     def __init__(
         self, team: Team, tasks: int = 40, each_s: float = EACH_S, slots: int = 1, **options: Any
@@ -53,7 +57,7 @@ class Watched:
         self.speculator.finished(peer, 0, 1, round(each_s * 1e6))
 
     def late(self, **held: list[Range]) -> list[Range]:
-        """What is late when this is what peers say that they hold."""
+        """Return the tasks that are late if the peers report that they hold `held`."""
         for name, ranges in held.items():
             self.claims.claim({"a": A, "b": B, "c": C}[name], {0: ranges}, trio.current_time())
         self.speculator.sweep(trio.current_time())
@@ -223,7 +227,7 @@ async def test_silent_peer_is_suspect_after_two_missed_heartbeats(
 
 
 async def all_late(job: Watched) -> Watched:
-    """All tasks of the stage have been out at one peer for far too long."""
+    """Make all tasks of the stage overdue, with one peer holding them."""
     job.late(a=[(0, 40)])
     await trio.sleep(5.0)
     assert job.late(a=[(0, 40)]) == [(0, 40)]
@@ -309,13 +313,13 @@ async def test_copies_in_a_grant_fit_into_it(
 
 LATENCY_S = 0.001
 REPORT_S = 0.05
-"""A worker reports what it has done about so often."""
+"""The approximate interval at which a worker reports its results."""
 SLOW = 10.0
-"""Times as long as others a slow peer takes."""
+"""The factor by which a slow peer is slower than the others."""
 
 
 class Worker(FakeChild):
-    """Runs what it is given, at its peer's pace; not at all while its peer is stopped."""
+    """Runs tasks at its peer's speed, and pauses while its peer is stopped."""
 
     def __init__(self, world: World, peer: PeerId) -> None:
         super().__init__()
@@ -392,8 +396,10 @@ class Post(FakeQueue):
 
 
 class World:
-    """A leader and helpers; `stopped` ones compute nothing and answer nobody, and `silent` ones
-    send nothing either.
+    """A leader and its helpers, the peers that run its tasks.
+
+    A `stopped` helper computes nothing and answers no requests. A `silent` helper also sends
+    nothing.
     """
 
     def __init__(
@@ -462,7 +468,9 @@ class World:
         del self.wires[by, to]
 
     async def steal(self, helper: Helper) -> None:
-        """Ask the leader for work whenever there is little, then whom it names."""
+        """Whenever the helper is short of work, ask the leader, and then the peers that it
+        suggests.
+        """
         backoff_s = limits.STEAL_BACKOFF_S
         while True:
             await trio.sleep(backoff_s)
@@ -499,9 +507,7 @@ class World:
         self.silent |= set(peers) if silent else set()
 
     async def run(self, tasks: int, limit_s: float, **options: Any) -> float:
-        """Declare a stage and see it through; returns the seconds that took. Raises
-        TooSlowError.
-        """
+        """Run a stage to its end, and return the seconds that it took. Raises TooSlowError."""
         team = self.team
         team.open(**options)
         for at in range(0, tasks, 40):
@@ -519,12 +525,15 @@ class World:
 TASKS = 400
 ALONE_S = TASKS * 0.05
 GOOD = 3
-"""Slots that work well in the scenarios below: the leader's and two helpers'."""
+"""The number of healthy slots in the scenarios below: one on the leader and one each on two
+helpers.
+"""
 
 
 async def gone_bad(world: World) -> None:
-    """After a second one helper is stopped, another claims and does nothing; a third has been slow
-    all the time.
+    """After a second, stop one helper, and make another hold its tasks without running them.
+
+    A third helper is slow from the start.
     """
     paused, half_dead, slow = list(world.peers)[2:]
     world.factors[slow] = SLOW
@@ -541,7 +550,7 @@ async def test_paused_half_dead_and_slow_peers_do_not_hold_a_stage_up(
         world = World(nursery, tmp_path, thieves=5)
         nursery.start_soon(gone_bad, world)
         took_s = await world.run(TASKS, 60.0)
-        # a thief may be waiting for a stopped peer's answer meanwhile
+        # The margin is needed because a helper that asks a stopped peer for work has to wait.
         assert took_s < 2 * ALONE_S / GOOD
         # the leader also runs what two helpers are late with
         assert world.most_helpers <= 2 <= world.most <= 3

@@ -1,4 +1,6 @@
-"""What a terminal gets of a job's output, and a log of what others cause."""
+"""Tests which control characters reach a terminal from a job's output, or a log from other
+peers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A member that says anything: whatever it sends or answers, the others go on and do their work."""
+"""Tests that the other members keep working, whatever nonsense one member sends or answers."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ ALLOWED = (
     "the ledger:",
     "violated an invariant and was stopped",
 )
-"""What becomes of the first job and its log, which believes its members, is another matter."""
+"""The first job's log trusts its members, so violations that concern that job are tolerated."""
 ANSWERS: dict[type, Any] = {
     Steal: Give | Nothing,
     FindBlob: Holders,
@@ -74,8 +74,9 @@ ANSWERS: dict[type, Any] = {
 
 
 class Hostile(World):
-    """The third member leads a job, or helps with it, and sends nonsense about it; then it is gone,
-    and there is another job.
+    """The third member leads or helps with a job, and sends nonsense about it.
+
+    That member then disappears, and a second job is submitted.
     """
 
     async def run(self) -> None:
@@ -172,15 +173,15 @@ class Hostile(World):
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_member_that_talks_nonsense_ends_no_peer(seed: int) -> None:
     violations = world.run(SCENARIO, seed, make=Hostile).violations
-    # The leader tells why the member "can't help", which moves all that the first job writes to
-    # stderr later.
+    # The leader reports why the member "can't help". That line shifts the position of everything
+    # that the first job writes to stderr afterwards.
     assert [
         each for each in violations if "job 0's fd 2, which no serial run prints" not in each
     ] == []
 
 
 class Untold(World):
-    """A job whose leader fails as it tells how the job ended."""
+    """A job whose leader fails while it reports the job's outcome."""
 
     async def run(self) -> None:
         admit = memberships(random.Random(f"grid {self.seed}"))

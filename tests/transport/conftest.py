@@ -1,7 +1,8 @@
-"""Each scenario runs in memory under virtual time, and on real loopback sockets.
+"""Fixtures that run each scenario twice: in memory under virtual time, and on loopback sockets.
 
-A test that asks for `world` must ask for `clock` too (for `memory_world`: `autojump_clock`):
-pytest-trio only uses a clock that is among the test's own arguments.
+A test that uses `world` must also ask for `clock`, and one that uses `memory_world` must ask for
+`autojump_clock`. The reason is that pytest-trio uses a clock only if it is one of the test's own
+arguments.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A tour of the commands on real peers, which notes their exit statuses and their JSON.
+"""Runs a tour of the commands on real peers, and notes their exit statuses and JSON formats.
 
-The facts are named after the step, such as "show: stages[].done", and their values are JSON's
-types. A step is left out where the release lacks its command. When you add a command or a kind of
-answer, add a step here and record it.
+Each noted fact is named after its step and field, such as "show: stages[].done". Its value is the
+field's JSON type. A step is left out if the release lacks its command. When you add a command or a
+kind of answer, add a step here and record it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GOOD = "import grid\nprint(sum(grid.map(abs, range(9))))\ngrid.output('a.txt').w
 
 
 def shape(path: str, value: Any) -> Iterator[tuple[str, str | None]]:
-    """Yield the type of each value inside this one. An id that serves as a key is written as *."""
+    """Yield the path and type of each value inside `value`. A key that is an id is written as *."""
     if isinstance(value, dict):
         for key, inner in value.items():
             name = f"{path}.{'*' if re.fullmatch('[0-9a-f]{40,}', key) else key}"

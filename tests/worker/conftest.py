@@ -17,14 +17,14 @@ from tests import PATIENCE_S
 
 
 async def poll(condition: Callable[[], object]) -> None:
-    """Wait until something about a real process is so."""
+    """Wait until `condition`, which depends on a real process, is true."""
     with trio.fail_after(PATIENCE_S):
         while not condition():  # noqa: ASYNC110
             await trio.sleep(0.01)
 
 
 class Tasks:
-    """Gives Runs to a worker and collects its answers."""
+    """Sends bundles (batches of tasks) to a worker in `Run` messages, and collects its answers."""
 
     def __init__(self, child: Child) -> None:
         self.child = child
@@ -33,8 +33,11 @@ class Tasks:
         self.prints: list[tuple[int, int, int, bytes]] = []
         self.frames: list[Any] = []
         self._bundles = 0
-        self._reported: dict[int, int] = {}  # where what is reported of a bundle ends
-        self._returned: dict[int, int] = {}  # where what was given back of a bundle begins
+        # For each bundle, the end of the tasks that the worker has reported.
+        self._reported: dict[int, int] = {}
+        # For each bundle, the start of the tasks that the worker has given back without running
+        # them.
+        self._returned: dict[int, int] = {}
 
     async def define(self, function: Callable[..., Any], fn: int = 0) -> None:
         """Send a function."""
@@ -53,7 +56,7 @@ class Tasks:
         attempt: int = 0,
         timed: bool = False,
     ) -> int:
-        """Send a Run; return its bundle."""
+        """Send a `Run` message, and return the number of its bundle."""
         self._bundles += 1
         parts, _ = serialize.dump_segment(items, kind)
         lo = first if lo is None else lo
@@ -73,8 +76,8 @@ class Tasks:
         raise AssertionError(f"the worker ended: status {self.child.status}, {self.prints}")
 
     async def finish(self, bundle: int) -> None:
-        """Take frames until the bundle is answered: by a final frame, or by the return of all that
-        was not reported.
+        """Read frames until the worker sends the bundle's final frame or gives back all the
+        rest.
         """
 
         def ends(message: Any, _: Any) -> bool:
@@ -87,7 +90,7 @@ class Tasks:
         await self.until(ends)
 
     async def complete(self, bundle: int, items: Sequence[Any], **options: Any) -> None:
-        """As `finish`; what a busy machine's worker gives back runs again, as with a peer."""
+        """Like `finish`, but resend any tasks that the worker gives back, as a real peer does."""
         while True:
             await self.finish(bundle)
             if bundle not in self._returned:
@@ -95,10 +98,10 @@ class Tasks:
             bundle = await self.start(items, **{**options, "lo": self._returned[bundle]})
 
     async def reach(self, index: int, bundle: int, items: Sequence[Any], **options: Any) -> int:
-        """Take frames until task `index` runs, which waits for the test; what is given back before
-        it runs again.
+        """Read frames until task `index` is running, and return the bundle that contains it.
 
-        Returns the bundle it is in.
+        That task must wait for the test. Any tasks that the worker gives back before then are
+        resent.
         """
         while self.child.progress()[0] != index:
             with trio.move_on_after(0.05):
@@ -113,7 +116,7 @@ class Tasks:
     async def run(
         self, function: Callable[..., Any], items: Sequence[Any], **options: Any
     ) -> dict[int, Any]:
-        """Define, start, finish; return the results by index."""
+        """Run a function on the items, and return the results by index."""
         await self.define(function)
         await self.complete(await self.start(items, **options), items, **options)
         return self.results
@@ -149,7 +152,8 @@ class Tasks:
 @pytest.fixture
 def setup(tmp_path: Path) -> wire.Setup:
     """A worker's Setup: its script lies in tmp_path/code."""
-    # an earlier test's session has set them, which changes the file names in pickles
+    # Reset the folders, because an earlier test may have set them, and they affect the file names
+    # in pickles.
     paths.set_folders("", "")
     for name in ("code", "work", "spool"):
         (tmp_path / name).mkdir()
@@ -178,7 +182,7 @@ async def pool(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Worker
 
 @pytest.fixture
 async def job(pool: WorkerPool, setup: wire.Setup) -> AsyncIterator[JobProcesses]:
-    """A job in the bare environment."""
+    """Provide a job that has no extra packages."""
     with trio.fail_after(PATIENCE_S):
         job = await pool.open_job(setup=setup)
     yield job
@@ -188,6 +192,6 @@ async def job(pool: WorkerPool, setup: wire.Setup) -> AsyncIterator[JobProcesses
 
 @pytest.fixture
 async def tasks(job: JobProcesses) -> Tasks:
-    """A worker of that job."""
+    """Provide a worker of the `job` fixture."""
     with trio.fail_after(PATIENCE_S):
         return Tasks(await job.start_worker())

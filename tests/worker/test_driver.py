@@ -1,4 +1,4 @@
-"""The driver process: the script runs as under Python (real processes)."""
+"""Tests with real processes that the driver runs a job's script just as Python would."""
 
 # ruff: noqa: ASYNC221, ASYNC230, ASYNC240 - small files and short programs
 from __future__ import annotations
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.real
 
 
 class Outcome(msgspec.Struct):
-    """What a driver left."""
+    """The exit status and the output of a driver."""
 
     status: int | None
     stdout: str
@@ -36,8 +36,9 @@ Run = Callable[..., Awaitable[Outcome]]
 
 @pytest.fixture
 def run(job: JobProcesses, setup: wire.Setup, tmp_path: Path) -> Run:
-    """Write the script, run it as the job's driver, return what it left. `serve` answers its
-    frames.
+    """Provide a function that runs a script as the job's driver and returns its `Outcome`.
+
+    The function's argument `serve` answers the driver's frames.
     """
 
     async def run(
@@ -161,7 +162,9 @@ async def test_output_is_there_line_by_line(run: Run, setup: wire.Setup, tmp_pat
 
 
 async def test_calls_reach_the_peer_and_unread_stages_are_awaited(run: Run) -> None:
-    """A driver maps, reads nothing and ends: it stays until the peer has reported everything."""
+    """A script that never reads its map's results exits only after the peer has reported them
+    all.
+    """
     results = b"".join(serialize.dump_results([1, 2, 3]))
     seen: list[type] = []
 

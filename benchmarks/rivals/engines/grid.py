@@ -1,10 +1,13 @@
-"""Ours, durable: `grid submit` to a running peer, the job's ledger replicated on other peers of
-this machine.
+"""Measures peergrid with `grid submit` to a running peer, with the job's log replicated.
 
-Layouts, each a fresh grid with homes of its own. *durable*: one peer with the workers, two that run
-no tasks and keep the ledger. *three*: three peers that share the tasks, a worker each. *alone*: one
-peer (its memory is not shared with others). *apart*: a submitter without workers and a peer with
-them, so that all data crosses the transport. *many*: N peers of M workers.
+All peers run on this machine. Each layout is a fresh grid with its own data folders:
+
+- durable: One peer has the workers. Two more peers run no tasks and store the job's log.
+- three: Three peers share the tasks, with one worker each.
+- alone: There is one peer, so it shares no memory with other peers.
+- apart: The submitter has no workers and a second peer has them all, so that all data crosses the
+  transport.
+- many: There are N peers with M workers each.
 """
 
 from __future__ import annotations
@@ -22,11 +25,11 @@ from tests.e2e.grids import PROGRAM, Grid, Peer
 
 JOINED_S = 120.0
 TIMED_OUTSIDE = ("cold", "memory", "many_workers")
-"""Measures that hold, too, if the job's leader changed meanwhile."""
+"""The measurements that stay valid even if the job's leader changes while they are taken."""
 
 
 class Durable(Scripted):
-    """The settings that the promise needs, and that carry the bars."""
+    """peergrid with the settings that let a job survive failures. The targets apply to it."""
 
     name = "grid"
     rows: ClassVar[frozenset[str]] = ALL | SHAPES | {"blob", "many_workers", "tasks"}
@@ -49,15 +52,15 @@ class Durable(Scripted):
             self.grid = None
 
     def lay_out(self, layout: str, *size: int) -> None:
-        """Have such a grid, a fresh one if there is another."""
+        """Make sure that a grid with this layout is running, replacing any other grid."""
         if self.now == (layout, *size) and self.grid is not None:
             return
         self.take_down()
         root = Path(self.folder.name) / f"grid{time.monotonic_ns()}"
         root.mkdir()
         grid = self.grid = Grid(root)
-        # peers start from nothing, as users' do: forks of the tests' template would share its
-        # memory
+        # Start each peer as a new process, as users do. Peers that were forked from the tests'
+        # template process would share its memory.
         grid.wrapper = ["env"]
         self.now = (layout, *size)
         if layout == "many":
@@ -98,7 +101,7 @@ class Durable(Scripted):
             and not params.get("files")
             and os.environ.get("GRID_SHARE") != params["corpus"]
         ):
-            # tasks read it in place, as those of the other engines do
+            # Tasks read the corpus in place, as the tasks of the other engines do.
             os.environ["GRID_SHARE"] = params["corpus"]
             self.take_down()
         if getattr(self, f"grid_{measure}", None) is None:
@@ -114,13 +117,15 @@ class Durable(Scripted):
     # ---- rows of their own kind ----
 
     def grid_cold(self) -> work.Values:
-        """From `grid submit` to the first result on its stdout; the peer runs already."""
+        """Time `grid submit` up to the first result on its stdout, with the peer already
+        running.
+        """
         self.lay_out(self.layout)
         command, env = self.cold()
         return {"s": timed_line(command, "first", env, self.folder.name)}
 
     def grid_memory(self) -> work.Values:
-        """A peer without a job; then each idle worker of a job that waits; then all of it."""
+        """Measure the memory of an idle peer, of each idle worker of a job, and their total."""
         self.lay_out("alone")
         assert self.submitter.process is not None
         root = self.submitter.process.pid
@@ -150,7 +155,7 @@ class Durable(Scripted):
         return found
 
     def grid_tasks(self, **params: Any) -> work.Values:
-        """The leader's memory with it: its peak while so many tasks ran."""
+        """Time the tasks, and also measure the leader's peak memory while they run."""
         self.lay_out(self.layout)
         assert self.submitter.process is not None
         leader = self.submitter.process.pid
@@ -173,7 +178,7 @@ class Durable(Scripted):
         }
 
     def grid_many_workers(self, *, nodes: int, slots: int, **params: Any) -> work.Values:
-        """One submit to so many peers; they idle, and no worker of this job is there yet."""
+        """Submit one job to `nodes` idle peers, which have not started any worker for it yet."""
         self.lay_out("many", nodes, slots)
         workers, self.workers = self.workers, nodes * slots
         try:
@@ -182,8 +187,10 @@ class Durable(Scripted):
             self.workers = workers
 
     def grid_blob(self, *, megabytes: int, count: int) -> work.Values:
-        """Between two peers: the transport alone (as `python -m benchmarks.transport`), beside
-        plain TCP; then a job's blob.
+        """Measure transfers between two peers.
+
+        First compare the bare transport with plain TCP, as `python -m benchmarks.transport` does.
+        Then transfer a job's blob (a stored object).
         """
         from benchmarks.rivals import blob
 
@@ -208,8 +215,9 @@ class Three(Durable):
 
 
 class Files(Durable):
-    """The word count over the job's own inputs (`--file`): hashed, kept, read from blobs; no path
-    of this machine is used.
+    """Counts words in files that are sent with the job (`--file`).
+
+    The files are hashed and stored by the grid, and tasks read the stored copies.
     """
 
     name = "grid-files"
@@ -219,7 +227,7 @@ class Files(Durable):
         return [*super().options(measure, params), "--file", params["corpus"]]
 
     def values(self, row: str, measure: str, params: dict[str, Any]) -> work.Values:
-        """From the command on: taking in the files is part of it."""
+        """Time the whole command, including the hashing and storing of the files."""
         self.ensure()
         self.lay_out(self.layout)
         began = time.perf_counter()

@@ -1,4 +1,4 @@
-"""polars' word count: one process, its own threads, batches of texts through its expressions."""
+"""Counts words with polars, in one process that passes batches of texts to its expressions."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from benchmarks.rivals import work
 from benchmarks.rivals.engines.base import Engine
 
 BATCH_BYTES = 32 << 20
-"""Texts of a frame: enough for all threads, little enough for memory."""
+"""The amount of text in one data frame. It keeps all threads busy and still fits in memory."""
 
 
 class Polars(Engine):
-    """In process."""
+    """The polars engine, which runs in this process."""
 
     name = "polars"
     modules = ("polars",)
@@ -24,7 +24,7 @@ class Polars(Engine):
     rows: ClassVar[frozenset[str]] = frozenset({"words"})
 
     def measure_words(self, *, corpus: str, batch_bytes: int) -> work.Values:
-        """The same count of the same files."""
+        """Count the words in the same files as the other engines."""
         os.environ["POLARS_MAX_THREADS"] = str(self.workers)
         import polars
 

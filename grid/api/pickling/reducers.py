@@ -319,11 +319,11 @@ def _cursor(names: tuple[str, ...]) -> Any:
 
 
 def reduce(value: Any, table: Mapping[type, Callable[[Any], Reduced]]) -> Reduced:
-    """Reduce the value of one of the script's globals to a call that creates it.
+    """Reduce the value of one of the script's globals to a call that creates the value.
 
-    The reducer in `table` is used if there is one. Some objects pickle themselves as the name of
-    their global. The receiver does not have that global yet, so such an object is rebuilt from its
-    class and attributes instead.
+    The reducer in `table` is used if there is one. Some objects pickle themselves as just the name
+    of the global variable that holds them. The receiver does not have that variable yet, so such an
+    object is rebuilt from its class and attributes instead.
     """
     found = table.get(type(value))
     reduced: Reduced = found(value) if found is not None else value.__reduce_ex__(5)

@@ -222,9 +222,7 @@ class Upload(io.BufferedWriter):
         )
 
     def close(self) -> None:
-        """Close the file and, with `autocommit`, wait until it is stored in `grid://` with its
-        copies.
-        """
+        """Close the file. With `autocommit`, also wait until the file and its copies are stored."""
         if self.closed:
             return
         # A file must be discarded if an exception ends its `with` block, but a wrapper such as

@@ -302,7 +302,7 @@ class Session:
         self.stages.cancel(reason)
 
     def finish_task(self, failed: bool) -> None:
-        """Wait for the calls that a finished task has made and that are still running.
+        """Wait for any calls that a finished task has left running.
 
         If `failed` is true, the task has failed, and its calls are cancelled instead. This method
         resets `nested` for the next task.

@@ -153,8 +153,8 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
             ]
-            # Rejoin parts that contain no portable path. A secret is kept out of pickles only if it
-            # appears in one piece (see `paths.set_sealed`).
+            # Rejoin the parts if none is a portable path. Otherwise a secret could be split between
+            # parts, and the pickler hides a secret only if it is whole (see `paths.set_sealed`).
             parts = [
                 ["".join(each)] if all(type(part) is str for part in each) else each
                 for each in parts

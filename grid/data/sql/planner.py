@@ -29,10 +29,10 @@ from grid.data.sql.stages import Cutter, Stage
 from grid.data.sql.table import Table, plain
 
 PARTITION_BYTES = 1 << 30
-"""The most table data for one partition, which is the share of a stage that one task processes.
+"""The most table data in one partition. A partition is the share of a stage that one task
+processes.
 
-The size is measured in memory and over all columns. At this size, losing a task wastes only seconds
-of work.
+The size is that of all columns in memory. At this size, losing a task wastes only seconds of work.
 """
 SPLIT_BYTES_MIN = 1 << 20
 """The size below which a file is not divided among tasks."""

@@ -45,7 +45,7 @@ from grid.data.sql.table import Table
 from grid.data.sql.text import tokens
 
 THREADS_BYTES_MAX = 1 << 30
-"""The largest size of Parquet input that the threads of one task process when there is no grid.
+"""Without a grid, a query with at most this much Parquet input runs in one task's threads.
 
 Larger queries run in stages even on one machine, so that a join holds only one partition in memory
 at a time.
@@ -234,7 +234,7 @@ def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int 
 def _run_stages(
     text: str, stages: list[Stage], files: Sequence[grid.File], frugal: bool
 ) -> list[Piece]:
-    """Run the stages and return the pieces that hold the rows of the last one.
+    """Run the stages, and return the pieces (blocks of rows) that the last stage wrote.
 
     A stage starts once the stages that it reads have finished. Its output is discarded when no
     remaining stage needs it.

@@ -125,7 +125,8 @@ def windows(
 
 
 Source = contextlib.AbstractContextManager[Callable[[Any], Batch]]
-"""A context manager that provides a function from a position to the next batch.
+"""A context manager whose value is a function. The function takes a position in the source and
+returns the next batch.
 
 The position None means the beginning of the source.
 """

@@ -108,7 +108,7 @@ class MemberCommands:
             raise ControlError(
                 "refused",
                 "this machine can't revoke itself",
-                "to take it out for good: grid leave --forget",
+                "to remove this machine from the grid for good: grid leave --forget",
             )
         if target in spared:
             raise ControlError("usage", "a machine can't be both revoked and kept")
@@ -131,8 +131,9 @@ class MemberCommands:
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
-        # A revocation holds at most KEYS_MAX keys. Machines that don't fit lose their membership
-        # anyway, because they were admitted through a revoked machine and are not listed as kept.
+        # A revocation holds at most KEYS_MAX keys. Machines whose keys don't fit lose their
+        # membership anyway, because they were admitted through a revoked machine and are not listed
+        # as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
             self.sync.add(
@@ -170,8 +171,8 @@ class MemberCommands:
     def _need_admin(self, verb: str) -> None:
         if not self.membership.roles & Role.ADMIN:
             hint = (
-                "type it on the machine that started the grid, or make this one an admin: grid "
-                "keys import FILE"
+                "run this command on the machine that started the grid, "
+                "or make this machine an admin: grid keys import FILE"
             )
             raise ControlError(
                 "refused", f"only an admin may {verb}, and this machine is not an admin", hint

@@ -52,9 +52,9 @@ STARTABLE: Final = "startable"
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
-"""A job fails once its workers have failed to start this many times on one machine while its script
-was running. Between these failures the machine has passed a trial start of the job (see
-`readiness.py`), so the job itself is the likely cause.
+"""A job fails after this many interruptions on one machine. In an interruption, the job's workers
+fail to start while its script is running. Between interruptions the machine has passed a trial
+start of the job (see `readiness.py`), so the job itself is the likely cause.
 """
 
 
@@ -191,7 +191,8 @@ class ReplicatedRun(JobRun):
 
     def _exceeded(self, error: PeerError) -> None:
         if self._execution.driver is None and self.place is not None:
-            # This machine's limits are too tight even to start the job, so another should try.
+            # This machine's limits are too tight even to start the job, so another machine should
+            # try.
             self.place.runner.fail(error)
         else:
             super()._exceeded(error)
@@ -233,7 +234,8 @@ class ReplicatedRun(JobRun):
             await search.pause()
 
     async def _hand_over(self, voters: list[PeerId]) -> None:
-        """Resign in favour of those `voters` that have the whole log. Do nothing if none has it.
+        """Resign in favour of those `voters` that have the whole log. If there are none, do
+        nothing.
 
         Voters are the members of the job's Raft group that can be elected.
         """
@@ -300,8 +302,9 @@ class ReplicatedRun(JobRun):
         ) + self.search.explain(self._own)
 
     def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object that `grid show --json` prints. A waiting job's progress is from its
-        log.
+        """Return the object that `grid show --json` prints.
+
+        While the job waits, its progress is read from its log.
         """
         shown = super().describe(stages_max)
         if self.search is not None:

@@ -56,9 +56,7 @@ class Choice(NamedTuple):
     lo: int
     hi: int
     move_s: float = 0.0
-    """The time that it would take to move the first task's data from the chosen peer to another
-    one.
-    """
+    """The time that moving the first task's data to a different peer would take."""
 
 
 class _Task(NamedTuple):
@@ -145,7 +143,7 @@ class Locality:
         wait.
 
         `able` holds the peers that can run the stage. `wait_s` is the time that the other peers
-        would need to reach the last queued task.
+        would need to work through the queue as far as its last task.
         """
         stage = self._stages[index]
         near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))

@@ -87,8 +87,9 @@ def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -
     """Return the files in `root` that differ from `base_snapshot`, sorted by name.
 
     `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
-    to `tally`. To bound memory use, the returned list stops growing at twice the limits on files
-    and names, and takes no more files from one folder than the whole job may have.
+    to `tally`, but the returned list is capped to bound memory use. The list stops growing at twice
+    the limit on the number of files, or on the total length of their names. No single folder
+    contributes more files than the limit for the whole job.
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()
@@ -202,7 +203,10 @@ def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Fo
 
 
 def link_target(folder: int, root: Path, name: str) -> bytes:
-    """Return the target of the link `name` below `root`. `folder` is a descriptor of its folder."""
+    """Return the target of the link `name` below `root`.
+
+    `folder` is a file descriptor of the folder that contains the link.
+    """
     return os.fsencode(changes.target_of(str(root / name), str(root), folder))
 
 

@@ -20,7 +20,7 @@ from grid.replication.state.records import Piece
 from grid.scheduler.replay.items import Keys, NotItemsError, digest, split
 
 KEYS_KEPT_MAX: Final = 1 << 16
-"""The cache of keys is cleared when it covers more calls than this, at a size of a few MB."""
+"""The cache of keys is cleared when it covers more calls than this. It then takes a few MB."""
 
 
 class Arguments:

@@ -118,7 +118,7 @@ class Order(Generic[T]):
         return self.ready()
 
     def strike_turns(self, turns: list[Range]) -> None:
-        """Strike off turns that no task will have. Call `ready` afterwards."""
+        """Strike off turns that will never be given to a task. Call `ready` afterwards."""
         for lo, hi in turns:
             self._expected.remove(lo, hi)
 

@@ -88,7 +88,7 @@ class ClaimTable:
         self._heard_s[peer] = now_s
 
     def grant(self, peer: PeerId, works: Iterable[tuple[int, int, int]], now_s: float) -> None:
-        """Add ranges that were just granted to the peer's claims. Each range is (stage, lo, hi)."""
+        """Record that the peer claims the ranges that it was just granted, each (stage, lo, hi)."""
         table = self._held.setdefault(peer, {})
         for stage, lo, hi in works:
             table.setdefault(stage, RangeSet()).add(lo, hi)

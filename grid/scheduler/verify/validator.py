@@ -35,8 +35,8 @@ from grid.scheduler.verify.trust import Trust
 from grid.worker.task_queue import TaskQueue
 
 BALLOTS_MAX: Final = 4096
-"""No new tasks are started while this many ballots are open. Each ballot holds a few results, which
-stay in memory up to 128 KiB and are on disk if they are larger.
+"""No new tasks are started while this many ballots are open. Each ballot holds a few results. A
+result of up to 128 KiB stays in memory, and a larger one is kept on disk.
 """
 PATIENCE_S: Final = 5.0
 PATIENCE_TASKS: Final = 6
@@ -333,8 +333,8 @@ class Validator:
         probes = {vote.peer: vote for vote in votes if vote.probed}
         owners = Counter(vote.owner for vote in probes.values())
         right = probes.get(self._me)
-        # Prefer a peer that agreed with the leader, because repeating its result shows that the
-        # task is deterministic. A peer that disagreed is asked last.
+        # Prefer a peer that agreed with the leader. If that peer gets the same result again, the
+        # task is shown to be deterministic. A peer that disagreed is asked last.
         turn = {vote.peer: -1 if right is None or vote.hash == right.hash else 1 for vote in votes}
         enough = len(probes) > 2 * (self.mode.quorum + 1)
         left = [peer for peer in peers if peer not in probes and (peer == referee or not enough)]

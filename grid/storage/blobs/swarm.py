@@ -72,8 +72,8 @@ often because the answers are long. Processing an answer takes about 1% of the a
 CANDIDATES = 16
 """The number of a partial source's chunks that are compared in order to pick the rarest."""
 PASSED_OVER_MAX = 1024
-"""The largest number of chunks that are skipped in one search for a chunk that only holders have.
-It limits the search to about a millisecond.
+"""The most chunks that are skipped while searching for a chunk that no partial source has. This
+limits one search to about a millisecond.
 """
 FAILURES_MAX = 3
 """The number of consecutive failures after which a source is dropped from the download."""
@@ -132,9 +132,7 @@ class Source:
         return index // 8 < len(self._coming) and bool(self._coming[index // 8] >> index % 8 & 1)
 
     def learn(self, found: Chunks) -> bool:
-        """Record a partial source's report of its chunks. Return whether they differ from its
-        previous report.
-        """
+        """Record a partial source's report of its chunks, and return whether they have changed."""
         assert self.chunks is not None
         before, self._here, self._coming = (
             self._here.ljust(len(found.here), b"\0"),

@@ -146,8 +146,9 @@ class WorkerPool:
         self.spares.job_ended.set()
 
     async def _watch_memory(self) -> None:
-        """Kill children that exceed their memory limit, or the largest if the machine runs
-        short.
+        """Kill each child that exceeds its memory limit.
+
+        If the machine itself runs short of memory, kill the largest child.
         """
         total, _ = resources.machine_bytes()
         killed_at_s = -RELIEF_S
@@ -159,7 +160,7 @@ class WorkerPool:
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}
             for child, size in sizes.items():
-                # For a child that is being killed, keep the last figure to show to the user.
+                # If a child is being killed, keep its last measured size to show to the user.
                 if not child.why:
                     child.used_bytes = size
                 if not child.exceeds(size):
@@ -185,8 +186,8 @@ class WorkerPool:
         counts it only once.
         """
 
-        # Measure twice, because a subprocess that is starting briefly appears to use all of its
-        # parent's memory.
+        # Measure twice, because a new subprocess appears for a moment to use all of its parent's
+        # memory.
         def exceeds() -> bool:
             return all(
                 child.exceeds(sum(resources.proportional_bytes(list(resources.tree(child.pid)))))

@@ -83,8 +83,8 @@ run its tasks while this peer is still downloading files or packages.
 """
 RETRY_LIMIT_S = 4.0
 """The first pause after a job has exceeded a resource limit on this machine. If no other machine
-takes the task that caused this, the task must be tried four times here before it fails for good.
-The pause is short so that the user does not wait long for that failure.
+takes the offending task, the task must be tried four times here before it fails for good. The pause
+is short so that the user does not wait long for that failure.
 """
 RETRY_S_MIN = 30.0
 """The first pause after a job has failed to run on this machine for any other reason."""
@@ -415,8 +415,9 @@ class Helper:
             return _Answer()
         try:
             await helped.remote.take(ask.victim, answer)
-        # The grant may be honest, but derive from a grant by a leader that this peer has never
-        # heard of. Declining the grant lets its sender queue the tasks again at once.
+        # A helper can pass on tasks that it was granted, so each grant leads back to a leader. Even
+        # an honest grant is refused if this peer has never heard of that leader. Declining the
+        # grant lets its sender queue the tasks again at once.
         except RefusedError:
             self._decline(ask, answer, steal.epoch)
             raise
@@ -515,7 +516,10 @@ class Helper:
             return answer if isinstance(answer, Holders) else Holders((), again=True)
 
         async def recover(task: Task | None, blob: bytes) -> None:
-            """Report a blob that a task can't get, and abandon the task if it should be retried."""
+            """Tell the leader that a task can't get a blob.
+
+            If the leader answers that the task should run again, hand the task back to the leader.
+            """
             if task is not None and (await ask(blob, task)).again:
                 remote.give_back(task)
 

@@ -1,4 +1,4 @@
-"""Paths in pickles: of the machine that loads them."""
+"""Tests that paths in pickles are translated for the machine that loads them."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ Home = Callable[[str], types.ModuleType]
 
 @pytest.fixture
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
-    """Become a machine with another home, and run the script there."""
+    """Provide a function that simulates running the script on a machine with a different home."""
 
     def move(name: str) -> types.ModuleType:
         script, work = str(tmp_path / name / "code" / "job.py"), str(tmp_path / name / "work")
@@ -138,8 +138,9 @@ def test_source_of_a_notebooks_cell_goes_along(home: Home) -> None:
 def test_only_the_grids_own_pickles_hold_a_path_as_one_string(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Users' cache keys must stay, and so must the bytes by which replay and `--verify` know a
-    call.
+    """The user's own pickles must not change, because they may serve as cache keys.
+
+    Neither may the bytes by which a replay and `--verify` recognize a call.
     """
     path = Path("/data/a.csv")
     plain = pickle.dumps(path, 5)

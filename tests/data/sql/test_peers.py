@@ -1,5 +1,6 @@
-"""SQL with real processes: the command, TPC-H while peers die, and queries larger than their tasks'
-memory.
+"""Tests SQL with real processes.
+
+The tests cover `grid sql`, TPC-H while peers die, and queries that exceed their tasks' memory.
 """
 
 from __future__ import annotations
@@ -131,7 +132,7 @@ def test_tpch_gives_the_rows_of_duckdb(
     assert [
         number for number in tpch.QUERIES if not tpch.same(answers[number], expected(number))
     ] == []
-    # the next leader got the same plan, with the same time in it
+    # The next leader got the same plan, so the query saw the same current time.
     assert run.out.splitlines()[0] == run.out.splitlines()[-1]
     assert "one task runs" not in run.err
     assert not any("can't run here" in peer.log.read_text() for peer in peers), job.logs()

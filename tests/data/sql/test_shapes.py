@@ -1,4 +1,7 @@
-"""Queries of shapes that are easy to split wrongly give DuckDB's rows, with each way of joining."""
+"""Compares results with DuckDB's for queries that are easy to split into tasks wrongly.
+
+Each query runs with each join strategy.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ DATE '2024-01-01' + i::int AS day FROM range({count}) t(i) ORDER BY i * 37 % 101
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Any, dict[str, Path]]]:
-    """A large table, a small and an empty one, with nulls and keys that the others lack."""
+    """Provide a large, a small and an empty table, with nulls and with keys that have no match."""
     import duckdb
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -54,7 +57,7 @@ def test_rows_are_those_of_duckdb(
     if not re.search(r"ORDER BY [^)]*$", text):
         ours, theirs = sorted(ours, key=repr), sorted(theirs, key=repr)
     assert same(ours, theirs), (ours, theirs)
-    # after a shuffle, nothing knows that k is constant
+    # After a shuffle, the plan has lost the fact that k is constant, so that query may warn.
     assert capsys.readouterr().err == "" or "WHERE k = 3" in text
 
 

@@ -1,5 +1,6 @@
-"""grid:// on real peers: its commands, and scripts that read and write it. Faults are in
-tests/filesystem.
+"""Tests the commands for grid://, and scripts that read and write it, on real peers.
+
+The tests of failures are in tests/filesystem.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ BIG = random.Random(0).randbytes(2_500_000)
 
 @pytest.fixture(scope="module")
 def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peer, Peer]]:
-    """A desk that stores, and a machine that may only work and stores nothing."""
+    """Provide a peer that stores files, and a peer that only runs tasks and stores nothing."""
     with Grid(tmp_path_factory.mktemp("files")) as grid:
         desk = grid.found()
         invite = desk("invite", "--role", "worker", "--json").json["invite"]
@@ -96,7 +97,8 @@ def test_a_view_counts_only_once_a_submitter_has_signed_it(peers: tuple[Peer, Pe
         runs(desk(*command), "")
     runs(worker("view", "v"), "SELECT 1\n")
     runs(desk("mv", "grid://views/v.json", "grid://views/$(w).json"), "")
-    assert "$(w)" not in str(desk("view"))  # in a command to be pasted
+    # The user may paste the printed command into a shell, which would expand this name.
+    assert "$(w)" not in str(desk("view"))
     runs(desk("mv", "grid://views/$(w).json", "grid://views/w.json"), "")
     runs(desk("view", "w", "--drop"), "")
 

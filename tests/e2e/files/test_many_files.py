@@ -1,4 +1,4 @@
-"""Jobs that leave many files, and the modes with which files come home."""
+"""Tests jobs that write many files, and the permissions of downloaded files."""
 
 from __future__ import annotations
 
@@ -153,5 +153,5 @@ def test_job_is_told_of_the_limit_while_it_runs_and_a_million_files_come_home(
     assert "6 of 1,000,006 files" in done.error
     assert len(os.listdir(peer.folder / "out")) == 999_999
     assert (peer.folder / "report").exists()
-    # Otherwise a later run of pytest would spend minutes on this.
+    # Delete the files, because a later run of pytest would otherwise spend minutes removing them.
     shutil.rmtree(peer.folder / "out")

@@ -1,5 +1,6 @@
-"""What a script and its tasks still have under way is done, however they wait for it: under `python
-job.py` and `grid submit`.
+"""Tests that the pending calls of a script and its tasks finish, however the code waits for them.
+
+The scripts run under both `python job.py` and `grid submit`.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ for way in asking, asking_without_a_pause, looking_without_a_pause, by_event, by
 
 
 def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> None:
-    """More such tasks than slots: each would wait for ever if it kept its slot."""
+    """There are more waiting tasks than slots, so they would deadlock if they kept their slots."""
     done = run(WAYS_TO_WAIT)
     *others, deep = done.out.splitlines()
     assert [line.partition(" ")[2] for line in others] == ["1 2 3"] * 6, done.err

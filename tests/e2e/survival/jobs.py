@@ -1,16 +1,18 @@
-"""Jobs whose peers die, stop and return, seen from outside: what ran, who leads, and what became of
-it.
+"""A harness that kills, stops and restarts a job's peers, and observes the job from outside.
 
-What is measured. Each task writes a line when it begins and one when it ends into a diary outside
-the job, with the clock that all processes of a machine share: an execution. A task is *finished* at
-a moment when an execution of it had ended by then, reported or not. It ran *again* if another
-execution began after that moment. An execution that the moment interrupted was not finished: it
-costs nothing here. A death may cost finished tasks that no replica had on record yet, and no
-others.
+Each task writes a line to a *diary* when it begins and when it ends. The diary is a file outside
+the job, and its times come from the clock that all processes of a machine share. One run of a task
+is an *execution*.
 
-Rules: nobody is told of a kill; whoever is asked about a job runs and can answer; every wait is for
-an observed state. A job goes on only as far as the test lets it (`Watched.goes_on`): it is not over
-before the test is done with it.
+A task is *finished* at a given moment if one of its executions has ended, whether or not the result
+was reported. The task ran *again* if another execution began after that moment. An interrupted
+execution does not count as finished. A peer's death may cause finished tasks to run again only if
+no replica of the job's log had recorded their results.
+
+- No peer is notified of a kill.
+- Questions about a job go only to *witnesses*, the peers that are running and can answer.
+- Every wait is for an observed state.
+- A job advances only as far as the test lets it (`Watched.goes_on`), so it can't end too early.
 """
 
 from __future__ import annotations
@@ -67,21 +69,23 @@ print("all", total)
 
 
 def steady(count: int, part: int = PART, task_s: float = 0.02) -> str:
-    """A script of `count` tasks that sleep; it waits at a gate before each part, and prints the sum
-    of squares as it grows.
+    """Return a script that runs `count` sleeping tasks, in parts of `part` tasks.
+
+    Before each part, the script waits until the test lets it continue. It prints a running sum of
+    squares.
     """
     return NOTE + STEADY.format(count=count, part=part, task_s=task_s)
 
 
 def printed(count: int) -> str:
-    """What `steady` prints, whatever happens to whom."""
+    """Return the output that the script from `steady` must print, whichever peers fail."""
     totals = list(itertools.accumulate(i * i for i in range(count)))
     return "".join(f"{i} {total}\n" for i, total in enumerate(totals, 1)) + f"all {totals[-1]}\n"
 
 
 @dataclass(frozen=True)
 class Note:
-    """An execution of a task began or ended."""
+    """A line of the diary, which says that an execution of a task began or ended."""
 
     ended: bool
     task: str
@@ -91,17 +95,17 @@ class Note:
 
 @dataclass(frozen=True)
 class Diary:
-    """What ran, where and when, told by the tasks themselves."""
+    """The tasks' own record of where and when they ran."""
 
     path: Path
 
     @property
     def options(self) -> tuple[str, str]:
-        """For `grid submit`."""
+        """The options that `grid submit` needs for the diary."""
         return "--env", f"DIARY={self.path}"
 
     def notes(self) -> list[Note]:
-        """All so far, in the order of their clock."""
+        """Return all notes so far, sorted by time."""
         if not self.path.exists():
             return []
         # a line that is being written may be seen in part
@@ -113,27 +117,25 @@ class Diary:
         )
 
     def executions(self) -> Counter[str]:
-        """How often each task began."""
+        """Return how often each task began."""
         return Counter(note.task for note in self.notes() if not note.ended)
 
     def begun(self) -> int:
-        """Executions so far."""
+        """Return the number of executions that have begun."""
         return sum(not note.ended for note in self.notes())
 
     def finished(self, at_s: float) -> set[str]:
-        """Tasks that had ended by then."""
+        """Return the tasks that had ended by `at_s`."""
         return {note.task for note in self.notes() if note.ended and note.at_s < at_s}
 
     def again(self, at_s: float) -> set[str]:
-        """Tasks that had ended by then and began again later."""
+        """Return the tasks that had ended by `at_s` and began again later."""
         return self.finished(at_s) & {
             note.task for note in self.notes() if not note.ended and note.at_s > at_s
         }
 
     def pause_s(self, from_s: float, to_s: float) -> float:
-        """The longest time in which no task began anywhere, of those that overlap this interval and
-        were followed by work.
-        """
+        """Return the longest gap between two task starts that overlaps the given interval."""
         starts = [note.at_s for note in self.notes() if not note.ended]
         return max(
             (b - a for a, b in itertools.pairwise(starts) if b > from_s and a < to_s), default=0.0
@@ -141,8 +143,9 @@ class Diary:
 
 
 def ask(peer: Peer, method: str, **params: Any) -> Any:
-    """What a command would ask of this peer, without starting one: for questions asked again and
-    again. None: no answer.
+    """Send a request to the peer, and return its answer, or None if there is none.
+
+    This avoids starting a command, so it suits polling.
     """
     with contextlib.suppress(ControlError, OSError), Client.open(peer.home) as client:
         return client.call(method, **params)
@@ -150,7 +153,7 @@ def ask(peer: Peer, method: str, **params: Any) -> Any:
 
 
 def grow(grid: Grid, count: int, *words: str, slots: int = 1) -> list[Peer]:
-    """Start a grid of so many peers, the later ones at once; all see all."""
+    """Start a grid of `count` peers, and wait until they all see each other."""
     first = grid.found(slots=slots)
     invite = str(first("invite", "--json", "--uses", str(count)).json["invite"])
     peers = [first, *(grid.home() for _ in range(count - 1))]
@@ -160,7 +163,7 @@ def grow(grid: Grid, count: int, *words: str, slots: int = 1) -> list[Peer]:
 
 
 def start(peers: Sequence[Peer], *words: str, slots: int = 1) -> None:
-    """Start these at once, each with the home it has."""
+    """Start these peers together, each with its existing data folder."""
     with ThreadPoolExecutor(max(len(peers), 1)) as pool:
         for started in [pool.submit(peer.start, *words, slots=slots) for peer in peers]:
             started.result()
@@ -179,21 +182,22 @@ def see_each_other(peers: Sequence[Peer]) -> None:
 
 
 def can_come_back(peers: Sequence[Peer]) -> None:
-    """Wait until each has written down whom it knows, as it does now and then: killed before that,
-    it can't find back.
+    """Wait until each peer has saved its contacts, which it does periodically.
+
+    A peer that is killed before that can't find the grid when it restarts.
     """
     for peer in peers:
         until(lambda peer=peer: (peer.home / "contacts").exists(), "whom it knows is on disk")  # type: ignore[misc]
 
 
 def revive(peers: Sequence[Peer], slots: int = 1) -> None:
-    """Start again those that do not run."""
+    """Restart those of the peers that are not running."""
     start([peer for peer in peers if not peer.running], slots=slots)
     see_each_other(peers)
 
 
 def freeze(peer: Peer) -> list[Pid]:
-    """SIGSTOP to a peer and all its children, as when a laptop's lid closes."""
+    """Send SIGSTOP to a peer and all its children, as if a laptop's lid had closed."""
     assert peer.process is not None
     peer.process.send_signal(signal.SIGSTOP)  # first, so that it asks for no more children
     stopped: list[Pid] = []
@@ -214,25 +218,27 @@ class Loss:
 
 @dataclass
 class Watched:
-    """A job that was submitted detached, asked after at whoever can answer."""
+    """A job that was submitted detached, and is observed through any peer that can answer."""
 
     id: str
     peers: list[Peer]
     diary: Diary
     gate: Gate
-    parts: int = 0  # of `steady`, that the gate lets it do
-    mute: list[Peer] = field(default_factory=list)  # they run, and can't be asked: stopped, cut off
+    # The number of parts that the script from `steady` may run.
+    parts: int = 0
+    # These peers are alive but can't answer, because they are stopped or cut off.
+    mute: list[Peer] = field(default_factory=list)
     losses: list[Loss] = field(default_factory=list)
 
     # ---- what is seen ----
 
     @property
     def witnesses(self) -> list[Peer]:
-        """Who can be asked."""
+        """The peers that can be asked about the job."""
         return [peer for peer in self.peers if peer.running and peer not in self.mute]
 
     def shown(self) -> dict[str, Any]:
-        """As the first witness has it that has it."""
+        """Return the job's description from the first witness that knows the job."""
 
         def look() -> dict[str, Any] | None:
             return next(
@@ -243,7 +249,7 @@ class Watched:
         return until(look, f"somebody knows job {self.id[:8]}")
 
     def leader(self) -> Peer:
-        """Who leads, of the witnesses; all that answer agree."""
+        """Return the witness that leads the job, once all witnesses that answer agree on it."""
 
         def look() -> Peer | None:
             answers = [
@@ -256,12 +262,12 @@ class Watched:
 
     @property
     def over(self) -> bool:
-        """Some witness has its outcome."""
+        """True if some witness knows the job's outcome."""
         states = ((ask(peer, "show", job=self.id) or {}).get("state") for peer in self.witnesses)
         return any(state in ("finished", "failed", "cancelled") for state in states)
 
     def on_record(self) -> int:
-        """Results that `steady` has shown: the log has them for good."""
+        """Return how many results the script has shown. These are safely in the job's log."""
         return self.stdout().partition("all")[0].count("\n")
 
     def output(self, through: Peer | None = None) -> tuple[str, str]:
@@ -281,7 +287,7 @@ class Watched:
     # ---- what is done ----
 
     def goes_on(self, parts: int = 1) -> None:
-        """Let `steady` do so many more parts, and wait until all of that is on record."""
+        """Let the script run `parts` more parts, and wait until their results are in the log."""
         self.parts += parts
         self.gate.open(self.parts)
         until(
@@ -290,8 +296,9 @@ class Watched:
         )
 
     def is_amid(self) -> None:
-        """Let `steady` do one more part; returns at some moment while it does (or when it has done
-        it, on a slow machine).
+        """Let the script run one more part, and return while that part is running.
+
+        On a slow machine, the part may already have ended.
         """
         wanted = self.diary.begun() + random.randint(1, PART)
         self.parts += 1
@@ -299,13 +306,14 @@ class Watched:
         until(lambda: self.diary.begun() >= wanted, f"job {self.id[:8]} is in part {self.parts}")
 
     def lose(self) -> float:
-        """Somebody is lost from now on. Returns the time."""
+        """Record that a peer is being lost, and return the current time."""
         self.losses.append(Loss(self.on_record(), time.monotonic()))
         return self.losses[-1].at_s
 
     def kill(self, *peers: Peer) -> float:
-        """SIGKILL to these peers alone, at once; all their children must end all the same. Returns
-        when it was.
+        """Send SIGKILL to these peers together, and return the time of the kill.
+
+        Their child processes get no signal, but must end anyway.
         """
         processes = [peer.process for peer in peers if peer.process is not None]
         trees = [pid for peer in peers for pid in peer.processes()]
@@ -322,8 +330,9 @@ class Watched:
         return at_s
 
     def unplug(self, peer: Peer) -> float:
-        """A death that nobody is told of, not even by a connection that ends: what is sent to it is
-        lost. `bury` it later.
+        """Simulate a death that leaves the peer's connections open. Call `bury` later.
+
+        Messages to the peer are lost, and the other peers get no sign of the death.
         """
         at_s = self.lose()
         freeze(peer)
@@ -331,7 +340,7 @@ class Watched:
         return at_s
 
     def bury(self, peer: Peer) -> None:
-        """End what was unplugged."""
+        """Kill a peer that `unplug` has stopped."""
         assert peer.process is not None
         for pid in (pids := peer.processes()):
             pid.send(signal.SIGKILL)
@@ -341,14 +350,15 @@ class Watched:
 
     @contextlib.contextmanager
     def frozen(self, peer: Peer) -> Iterator[float]:
-        """A peer that is stopped meanwhile."""
+        """Keep a peer stopped for the duration of the `with` block."""
         at_s = self.lose()
         pids = freeze(peer)
         self.mute.append(peer)
         try:
             yield at_s
         finally:
-            # the peer last: its children's sockets are in order when it looks
+            # Wake the peer last, so that its children are already running when it checks their
+            # sockets.
             for pid in reversed(pids):
                 pid.send(signal.SIGCONT)
             self.mute.remove(peer)
@@ -356,8 +366,10 @@ class Watched:
     # ---- what must hold ----
 
     def ends(self, out: str, count: int) -> dict[str, Any]:
-        """Let it end: well, with this output, each task counted once, all witnesses of one opinion.
-        Returns what is shown.
+        """Let the job end, check it, and return its description.
+
+        The job must succeed with the output `out`, each task must be counted once, and all
+        witnesses must agree.
         """
         self.gate.open()
         first = self.witnesses[0]
@@ -375,11 +387,11 @@ class Watched:
         return shown
 
     def wasted(self) -> set[str]:
-        """Tasks that ran again although they had finished when somebody was lost."""
+        """Return the tasks that ran again although they had finished when a peer was lost."""
         return set().union(*(self.diary.again(loss.at_s) for loss in self.losses))
 
     def spares_finished_work(self) -> None:
-        """No loss had more tasks run again than had finished and were not on record."""
+        """Check that no loss repeated more tasks than were finished but not yet in the log."""
         for loss in self.losses:
             again, finished = self.diary.again(loss.at_s), len(self.diary.finished(loss.at_s))
             why = [note for note in self.diary.notes() if note.task in again]
@@ -392,7 +404,7 @@ class Watched:
             )
 
     def logs(self) -> str:
-        """The ends of the peers' logs: for whoever reads a failure."""
+        """Return the last part of each peer's log, to help diagnose a failed test."""
         return "\n".join(
             f"--- {peer.home.name} {peer.id[:8]}\n{peer.log.read_text()[-1500:]}"
             for peer in self.peers
@@ -400,9 +412,7 @@ class Watched:
 
 
 def same(peer: Peer, shown: dict[str, Any]) -> bool:
-    """This peer's account of an ended job agrees with that one in all that is said of its
-    outcome.
-    """
+    """Return whether this peer reports the same outcome for an ended job as `shown` does."""
     told = ask(peer, "show", job=shown["id"]) or {}
     return all(
         told.get(key) == shown[key]
@@ -419,8 +429,9 @@ def submit(
     file: str = "job.py",
     arguments: Sequence[str] = (),
 ) -> Watched:
-    """Submit a script that keeps a diary, detached; returns when the command did. gate: as a rule
-    the job's own, closed.
+    """Submit a script that keeps a diary, detached, and return when the command has exited.
+
+    `gate` controls how far the script may run. By default, the job gets a new, closed gate.
     """
     name = os.urandom(4).hex()
     diary, gate = (

@@ -1,7 +1,7 @@
-"""Peers of a running job are killed: whoever led it, however many, all of them. Its result is
-exact; what had ended stays done.
+"""Kills some or all peers of a running job, including its leader.
 
-The scenarios share five peers; each finds them all running.
+The job's result must be exact, and recorded results must not be computed again. The scenarios share
+five peers, which are all running when each scenario starts.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.real, pytest.mark.long]
 COUNT = 200
 OUT = printed(COUNT)
 SOON = ("--alone-after", "1s")
-"""Those that are left show their output soon: the dead stay dead."""
+"""Options that make the surviving peers show output soon, without waiting for the dead peers."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""A disk in memory, and a journal on it."""
+"""Fixtures for an in-memory disk and a journal on that disk."""
 
 from __future__ import annotations
 

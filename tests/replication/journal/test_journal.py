@@ -1,4 +1,4 @@
-"""The journal on a sound disk: what it takes, refuses, shares and forgets."""
+"""Tests the journal (the file that stores a replica's Raft log) on a disk without faults."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_on_a_real_disk_all_comes_back(folder: Path) -> None:
 
 
 async def test_a_snapshot_keeps_what_agrees_and_drops_what_does_not(world: World) -> None:
-    """Raft, figure 13: entries that follow the snapshot's last one stay if the log has that one."""
+    """Entries after a snapshot are kept if the log has its last entry (Raft paper, figure 13)."""
     await world.start()
     assert await world.write(HardState(2, ME), entries(1, 6))
     for index, term, last in ((4, 1, 6), (5, 2, 5), (9, 2, 9)):

@@ -1,7 +1,7 @@
-"""One journal, what is known of it, and all that may befall it.
+"""A test harness with one journal, a model of its expected content, and the faults that can hit it.
 
-`acknowledged` is what `write` returned for; after a crash the write that was under way may be there
-too, whole or not at all.
+`acknowledged` holds the content of all writes that have returned. After a crash, the journal may
+also hold the write that was in progress, but never only a part of it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ ME, OTHER = NodeId(b"a" * 20, 1), NodeId(b"b" * 20, 2)
 CONFIG = config_of([ME, OTHER])
 INFO = ReplicaInfo(b"j" * 32, Branch(), ME, signed_spec())
 STUCK_S = 2.5
-"""A write that takes longer than this, in virtual time, meets a disk that takes nothing."""
+"""If a write takes longer than this in virtual time, the disk is assumed to accept no writes."""
 
 
 class Crash(BaseException):
@@ -41,7 +41,7 @@ class Crash(BaseException):
 
 
 class Content(NamedTuple):
-    """What a journal holds."""
+    """The content of a journal."""
 
     hard: HardState = HardState()
     snapshot: Snapshot = Snapshot()
@@ -52,7 +52,7 @@ class Content(NamedTuple):
         return self.snapshot.index + len(self.entries)
 
     def after(self, *records: Record) -> Content:
-        """What it holds once these are written, by a fold of its own."""
+        """Return the content after `records` are written, computed without the journal's code."""
         hard, snapshot, entries = self
         for record in records:
             if isinstance(record, HardState):
@@ -83,7 +83,7 @@ def persist(*records: Record) -> list[Persist]:
 
 
 class World:
-    """`journal` is None while the process is down."""
+    """A journal and its expected content. `journal` is None while the process is down."""
 
     def __init__(self, folder: Path, disk: MemoryDisk | None = None) -> None:
         self.folder = folder
@@ -102,7 +102,7 @@ class World:
             raise Crash(point)
 
     async def start(self) -> None:
-        """Create the journal, or open it and hold what it says against what is known."""
+        """Create the journal, or open it and compare its content with the expected content."""
         assert self.journal is None
         try:
             if self.acknowledged is None:
@@ -120,7 +120,10 @@ class World:
         self.acknowledged, self.may_be = found, None
 
     async def write(self, *records: Record) -> bool:
-        """Whether it was acknowledged; if not, the process is down."""
+        """Write `records`, and return whether the write was acknowledged.
+
+        If it was not, the process is down.
+        """
         assert self.journal is not None
         assert self.acknowledged is not None
         self.may_be = self.acknowledged.after(*records)
@@ -157,7 +160,7 @@ class World:
     # ---- at random ----
 
     async def act(self, rng: random.Random) -> None:
-        """One write that a member of a group may make."""
+        """Make one random write of a kind that a Raft member could make."""
         assert self.acknowledged
         hard, snapshot, entries = self.acknowledged
         last, kind = (
@@ -193,7 +196,7 @@ class World:
         await self.write(*records)
 
     async def misfortune(self, rng: random.Random, points: tuple[str, ...]) -> None:
-        """What may befall a machine."""
+        """Inject one random fault."""
         match rng.randrange(7):
             case 0:
                 self.kill()
@@ -202,7 +205,8 @@ class World:
             case 2:
                 await self.close()
             case 3:
-                # the richest one
+                # Favour the crash point right after an append, which has the most possible
+                # outcomes.
                 self.crash_at = rng.choice(
                     (*points, *["journal.append.written"] * (len(points) // 2))
                 )
@@ -219,7 +223,9 @@ class World:
 
 
 async def torture(seed: int, folder: Path, points: tuple[str, ...], steps: int = 60) -> World:
-    """A random life; raises AssertionError or JournalDamaged if the journal breaks its word."""
+    """Run random writes and faults. Raises AssertionError or JournalDamaged if a guarantee
+    fails.
+    """
     rng = random.Random(seed)
     world = World(folder)
     world.disk.write_bytes_max = rng.choice((1 << 30, 1000, 512))

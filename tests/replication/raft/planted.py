@@ -1,4 +1,4 @@
-"""Bugs put in on purpose, one a class: what the checkers must catch, or they check nothing."""
+"""Variants of Raft with one deliberate bug each, which show that the checkers can catch bugs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from grid.replication.raft.raft import Raft
 
 
 class VotesTwice(Raft):
-    """Forgets at a restart whom it voted for."""
+    """Forgets its vote when it restarts."""
 
     @classmethod
     def restart(
@@ -24,14 +24,14 @@ class VotesTwice(Raft):
 
 
 class VotesForAnybody(Raft):
-    """Votes for a log that is behind its own."""
+    """Votes for a candidate whose log is behind its own."""
 
     def _up_to_date(self, request: object) -> bool:
         return True
 
 
 class CommitsOldTerms(Raft):
-    """Counts copies of earlier terms' entries."""
+    """Commits entries of earlier terms by counting their copies."""
 
     def _committable(self, index: int) -> bool:
         return True
@@ -45,7 +45,7 @@ class ChangesBeforeNoop(Raft):
 
 
 class IgnoresTerms(Raft):
-    """Takes entries of a leader that was deposed."""
+    """Accepts entries from a leader that was deposed."""
 
     def _answer_stale(self, sender: NodeId, message: RaftMessage) -> None:
         if isinstance(message, AppendEntries) and self.role is Role.FOLLOWER:
@@ -75,14 +75,14 @@ class DropsVoteFsync(Raft):
 
 
 class AnswersEarly(Raft):
-    """Sends its answer before the write it promises."""
+    """Sends its answer before it has made the write that the answer confirms."""
 
     def _taken(self) -> list[object]:  # type: ignore[override]
         return sorted(super()._taken(), key=lambda effect: isinstance(effect, Persist))
 
 
 class AcknowledgesUnmatched(Raft):
-    """Believes that its own log agrees with the leader's wherever the leader starts."""
+    """Assumes that its log matches the leader's up to the first entry that the leader sends."""
 
     def _refuse_entries(self, sender: NodeId, message: AppendEntries) -> None:
         from grid.replication.raft.messages import AppendReply

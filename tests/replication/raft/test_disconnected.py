@@ -1,6 +1,4 @@
-"""A connection to the leader that broke hastens an election, and only that: the rules of voting
-stay as they are.
-"""
+"""Tests that a broken connection to the leader hastens an election but changes no voting rule."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Chapter 5: compaction and InstallSnapshot, each rule with its test."""
+"""Tests the rules for log compaction and InstallSnapshot.
+
+Quotations and section numbers are from Diego Ongaro's dissertation on Raft, mostly chapter 5.
+"""
 
 from __future__ import annotations
 
@@ -56,8 +59,8 @@ def test_only_committed_entries_are_compacted() -> None:
 
 
 def test_snapshot_keeps_index_term_and_configuration() -> None:
-    """ "the index and term of the last entry included in the snapshot and the latest configuration
-    as of that index" (5.1).
+    """A snapshot keeps "the index and term of the last entry included in the snapshot and the
+    latest configuration as of that index" (5.1).
     """
     cluster = led(4)
     cluster.change(1, ids(1, 2, 3))
@@ -128,7 +131,7 @@ def test_chunks_are_sent_in_order_and_are_signs_of_life() -> None:
 
 
 def test_lost_and_repeated_chunks() -> None:
-    """A chunk that is not the next one changes nothing, and the answer says which is."""
+    """A chunk that is out of order changes nothing, and the reply says which chunk is expected."""
     cluster = lone([1], 1)
 
     def answer(message: InstallSnapshot) -> object:
@@ -138,7 +141,7 @@ def test_lost_and_repeated_chunks() -> None:
     assert answer(chunk(2, 9, 2, 3, 6, b"def")) == SnapshotReply(2, 9, 0)
     assert answer(chunk(2, 9, 2, 0, 6, b"abc")) == SnapshotReply(2, 9, 3)
     assert answer(chunk(2, 9, 2, 0, 6, b"abc")) == SnapshotReply(2, 9, 3)
-    # another snapshot: begun anew
+    # A chunk of a different snapshot starts the transfer again.
     assert answer(chunk(2, 10, 2, 0, 6, b"ABC")) == SnapshotReply(2, 10, 3)
     assert answer(chunk(2, 10, 2, 3, 6, b"DEF")) == AppendReply(2, True, 10)
     assert cluster[1].log.snapshot.data == b"ABCDEF"
@@ -152,8 +155,8 @@ def test_new_term_drops_a_half_snapshot() -> None:
 
 
 def test_snapshot_supersedes_the_log() -> None:
-    """ "the follower discards its entire log; it is all superseded by the snapshot" (5.1), on disk
-    before it answers.
+    """Section 5.1 says "the follower discards its entire log; it is all superseded by the
+    snapshot". The follower must write this change to disk before it answers.
     """
     cluster = lone([1, 1, 2, 2], 2)
     effects = cluster.receive(1, 2, chunk(3, 3, 3, 0, 1, b"s"))
@@ -166,9 +169,9 @@ def test_snapshot_supersedes_the_log() -> None:
 
 
 def test_snapshot_of_a_prefix_keeps_the_rest() -> None:
-    """ "log entries covered by the snapshot are deleted but entries following the snapshot are
-    still valid and must be retained" (5.1): here nothing is even written, but what it covers is
-    final now.
+    """Section 5.1 says "log entries covered by the snapshot are deleted but entries following the
+    snapshot are still valid and must be retained". Our follower writes nothing in this case, and
+    only marks the covered entries as committed.
     """
     cluster = lone([1, 1, 2, 2], 2)
     effects = cluster.receive(1, 2, chunk(2, 3, 2, 0, 1, b"s"))
@@ -185,8 +188,8 @@ def test_old_snapshot_changes_nothing() -> None:
 
 
 def test_snapshot_overtaken_by_the_next() -> None:
-    """The follower has the snapshot that is being sent, the leader's log begins after it: the next
-    snapshot must follow.
+    """If the leader compacts its log further during a transfer, it must send the newer snapshot
+    too.
     """
     cluster = led()
     cluster.crash(node(3))
@@ -243,9 +246,7 @@ def test_too_large_a_snapshot_is_refused() -> None:
 
 
 def test_journal_rewritten_is_the_same_journal() -> None:
-    """records() folds to the same state, whatever was written: cuts, snapshots, entries after
-    them.
-    """
+    """Replaying `records()` gives the same state, after any truncations, snapshots and appends."""
     rng = random.Random(5)
     for _ in range(200):
         journal = Durable()

@@ -1,4 +1,4 @@
-"""A world of peers; tests take `autojump_clock` too, so that its time is virtual."""
+"""A fixture for simulated peers. Tests must also use `autojump_clock`, so that time is virtual."""
 
 from __future__ import annotations
 
@@ -16,5 +16,5 @@ Peers = Callable[..., AbstractAsyncContextManager[World]]
 
 @pytest.fixture
 def peers(tmp_path: Path) -> Peers:
-    """peers(count, seed=0): an async context manager of a World."""
+    """Provide `peers(count, seed=0)`, which returns an async context manager for a World."""
     return partial(world_of, tmp_path)

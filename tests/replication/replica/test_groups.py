@@ -1,4 +1,4 @@
-"""A job's group of replicas: founded, led, handed over, ended."""
+"""Tests how the group of replicas of a job's log is founded, led, handed over and ended."""
 
 from __future__ import annotations
 

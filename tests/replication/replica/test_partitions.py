@@ -1,4 +1,7 @@
-"""Leaders that are cut off, one way or both, or that slept: they stop before anybody else leads."""
+"""Tests that a leader that is cut off or asleep stops leading before another peer takes over.
+
+A link may be cut in one direction or in both.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,9 @@ async def test_a_leader_that_slept_does_nothing_before_it_steps_down(
 async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(
     peers: Peers, autojump_clock: object
 ) -> None:
-    """SIGSTOP for a minute: its disk calls do not return meanwhile, its mail waits."""
+    """Simulate SIGSTOP for a minute, in which the leader's disk calls hang and messages queue
+    up.
+    """
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)

@@ -8,11 +8,11 @@ from grid.scheduler.helpers.locality import DELAY_S_MAX, Locality, Read
 
 A, B, C = (PeerId(bytes([n]) * 20) for n in range(3))
 SECOND = 100_000_000
-"""Bytes that take a second to move."""
+"""The number of bytes that take one second to move."""
 
 
 class World:
-    """One stage. A blob is named after the one peer that has it."""
+    """One stage of tasks. Each blob (input file) is named after the only peer that has it."""
 
     def __init__(self, *reads: Read, tasks: int = 0) -> None:
         self.locality = Locality(lambda blob: [PeerId(blob)], lambda: SECOND)

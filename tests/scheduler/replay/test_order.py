@@ -1,4 +1,4 @@
-"""The order of delivery that a replay keeps."""
+"""Tests that a restarted script receives results in their recorded order."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_struck_turns_without_tasks() -> None:
 
 
 def test_offer_after_it_was_struck_still_passes_once() -> None:
-    """Cancelled too late: its result was on its way."""
+    """The task was cancelled too late, when its result was already on its way."""
     kept = order((0, 2))
     kept.place(0, 0, 2, 0)
     kept.strike(0, 0, 1)
@@ -90,7 +90,7 @@ def test_range_is_cut_where_its_turns_are() -> None:
     assert kept.cuts(0, 0, 8) == [(0, 2, -1), (2, 4, 5), (4, 6, 0), (6, 8, -1)]
     assert kept.cuts(0, 3, 5) == [(3, 4, 6), (4, 5, 0)]
     assert kept.cuts(1, 0, 3) == [(0, 3, -1)]
-    kept.place(0, 3, 5, 7)  # declared anew
+    kept.place(0, 3, 5, 7)  # These tasks are declared again.
     assert kept.cuts(0, 2, 6) == [(2, 3, 5), (3, 5, 7), (5, 6, 1)]
 
 

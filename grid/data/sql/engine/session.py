@@ -54,7 +54,7 @@ FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 They choose sort-merge joins, which can spill to disk, whereas hash joins can't.
 """
 ROOMY_BYTES = 512 << 20
-"""The size of memory pool from which we use larger record batches, which are faster."""
+"""If the memory pool is at least this large, we use larger record batches, which are faster."""
 DIRECT_KEYS_MAX = 1 << 20
 """The widest range of integer keys for which a join uses an array instead of a hash table.
 

@@ -1,10 +1,12 @@
-"""A small leader for tests of replay: real driver, real workers, one job, nothing lost and nothing
-moved.
+"""A minimal job leader for tests of replay, with a real driver (script process) and real workers.
 
-`Run.play` runs a script to its end and keeps what its driver declared: functions, stages, segments
-as bytes, in what order unordered results were delivered. Given the record of an earlier run it
-plays a new leader: what the driver declares again gets its recorded result, unordered ones in the
-recorded order; what is not on record runs, and is listed in `reruns`.
+`Run.play` runs a script to its end and records what the driver declared: its functions, its stages
+(groups of tasks) and their segments (pickled arguments). It also records the order in which
+unordered results were delivered.
+
+Given the record of an earlier run, `Run.play` acts as a new leader. A call that is in the record
+gets its recorded result, and unordered results arrive in the recorded order. Any other call runs,
+and is listed in `reruns`.
 """
 
 # ruff: noqa: ASYNC230, ASYNC240 - small files
@@ -28,7 +30,7 @@ from grid.worker.processes.pool import Child, ChildGone, JobProcesses
 
 
 def items_of(data: bytes) -> list[bytes]:
-    """A segment's items as bytes, by its tables alone: (pickle, buffers) of each, joined."""
+    """Split a segment into its items without unpickling. Each is its pickle plus its buffers."""
     _, _, _, chunks, buffers, classes = segment_format.HEAD.unpack_from(data)
     tables = segment_format.HEAD.size + segment_format.CHUNK.size * chunks
     start = tables + segment_format.BUFFER.size * buffers
@@ -49,7 +51,10 @@ def items_of(data: bytes) -> list[bytes]:
 
 @dataclass
 class Settled:
-    """Tasks [lo, hi) are done (`body`: the result segment, from task `first` on) or failed."""
+    """The outcome of tasks [lo, hi), which are done or have failed.
+
+    For tasks that are done, `body` is the segment of results, which starts at task `first`.
+    """
 
     lo: int
     hi: int
@@ -60,13 +65,13 @@ class Settled:
 
 @dataclass
 class Stage:
-    """A stage as its child declared it."""
+    """A stage, as the driver or a worker declared it."""
 
     maker: Child
     number: int
     function: bytes
     same: bytes
-    """What names the function whenever the script runs."""
+    """The function's identifier, which is the same in every run of the script."""
     message: wire.Stage
     segments: list[tuple[int, int, bytes]] = field(default_factory=list)
     settled: list[Settled] = field(default_factory=list)
@@ -78,16 +83,16 @@ class Stage:
 
     @property
     def calls(self) -> bool:
-        """Whether its tasks were submitted one by one."""
+        """True if the stage's tasks were submitted one by one."""
         return self.message.kind == segment_format.CALL
 
     @property
     def counts(self) -> list[int]:
-        """Tasks of each segment."""
+        """The number of tasks in each segment."""
         return [count for _, count, _ in self.segments]
 
     def find(self, index: int) -> Settled:
-        """What became of a task."""
+        """Return the outcome of a task."""
         return next(settled for settled in self.settled if settled.lo <= index < settled.hi)
 
 
@@ -101,7 +106,7 @@ def _post(child: Child, message: wire.ToChild, *bodies: bytes) -> None:
 
 
 class Run:
-    """One run of a script. `processes` are the job's, its script and folders are in `setup`."""
+    """One run of a script in the job's `processes`. `setup` names the script and its folders."""
 
     def __init__(
         self,
@@ -112,7 +117,7 @@ class Run:
     ) -> None:
         self.setup = setup
         self.stages: list[Stage] = []
-        """The driver's own, in the order in which they were opened."""
+        """The stages that the driver opened, in order."""
         self.order: list[tuple[Stage, Settled]] = []
         """Results of unordered stages, as delivered."""
         self.reruns: list[tuple[str, int]] = []
@@ -120,7 +125,7 @@ class Run:
         self.stdout = self.stderr = ""
         self.status: int | None = None
         self.same: dict[int, tuple[tuple[int, int], ...]] = {}
-        """Answers to what was asked with Compare."""
+        """The driver's answers to Compare requests."""
         self.earlier = earlier
         self._processes = processes
         self._workers = workers
@@ -129,7 +134,7 @@ class Run:
         self._functions: dict[tuple[int, int], tuple[bytes, bytes]] = {}
         self._work: deque[tuple[Stage, int, int, bytes]] = deque()
         self._held: list[tuple[Stage, int, int, bytes]] = []
-        """What differs runs once the driver has said whether it does."""
+        """Tasks that wait for the driver to say whether their arguments differ from the record."""
         self._bell = trio.Event()
         self._tickets = 0
         self._blobs: dict[str, bytes] = {}
@@ -160,7 +165,7 @@ class Run:
 
     @property
     def items(self) -> Counter[tuple[bytes, bytes]]:
-        """(function, item) of all calls submitted, and how often."""
+        """Count the submitted calls by (function, pickled arguments)."""
         return Counter(
             (stage.same, item)
             for stage in self.stages
@@ -198,7 +203,7 @@ class Run:
     # ---- what children say ----
 
     def _take(self, child: Child, message: Any, body: bytes) -> bool:
-        """A frame of a session's; False if it is a worker's."""
+        """Handle a frame about the child's own calls. Return False for a worker's other frames."""
         match message:
             case wire.Define(fn, _, same):
                 self._functions[id(child), fn] = body, same or body
@@ -238,8 +243,9 @@ class Run:
             self.stages.append(stage)
 
     def _match(self, stage: Stage, first: tuple[int, int, bytes]) -> Stage | None:
-        """The recorded map that begins as this one does, else the first one left of this
-        function.
+        """Return the recorded map with the same first segment as `stage`.
+
+        If there is none, return the first unused map of the same function.
         """
         assert self.earlier is not None
         taken = {id(other.recorded) for other in self.stages}
@@ -294,7 +300,9 @@ class Run:
         (self._held if self.compare is not None else self._work).append((stage, lo, hi, data))
 
     def _reuse(self, stage: Stage, index: int, source: Stage, at: int) -> None:
-        """Task `at` of the recorded stage is task `index` of this one now."""
+        """Use the outcome of task `at` of the recorded stage `source` for task `index` of
+        `stage`.
+        """
         settled = source.find(at)
         moved = Settled(
             index, index + 1, index - (at - settled.first), settled.body, settled.failure
@@ -313,9 +321,7 @@ class Run:
     # ---- results ----
 
     def _deliver(self) -> None:
-        """Give the driver what is on record: unordered results in their order, ordered ones at
-        once.
-        """
+        """Give the driver the recorded results, with unordered results in their recorded order."""
         for (source, lo), (stage, settled) in list(self._pending.items()):
             if stage.message.ordered:
                 del self._pending[source, lo]

@@ -1,5 +1,6 @@
-"""Ordinary scripts, run anew on another machine: they declare the same bytes, so that nothing runs
-twice (real processes).
+"""Tests that ordinary scripts pickle the same calls when they are rerun on another machine.
+
+No task then has to run twice. The tests use real processes.
 """
 
 from __future__ import annotations
