@@ -251,7 +251,7 @@ def _list(source: str, single: bool) -> dict[str, os.stat_result]:
         if path.endswith(COMPRESSED):
             raise ValueError(
                 f"{path} is compressed, and a stream reads plain lines: "
-                "use a pattern that matches only the uncompressed files"
+                "name the other files by a pattern"
             )
         with contextlib.suppress(FileNotFoundError):
             status = os.stat(path)
