@@ -81,7 +81,7 @@ def wrap_line(line: Line, width: int) -> list[Line]:
 
 
 def _cut(line: Line, start: int, end: int) -> Line:
-    """Return the cells of the characters [start, end) of a line."""
+    """Return the cells that hold a line's characters from `start` up to `end`."""
     cells, at = [], 0
     for text, style in line:
         cells.append((text[max(start - at, 0) : max(end - at, 0)], style))

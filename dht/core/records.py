@@ -23,7 +23,7 @@ from dht.core.identity import BadSignature, Identity, verify
 
 RECORD_DOMAIN = "grid/record/1"
 VALUE_BYTES_MAX = 900
-"""The largest value with which a record still fits into a datagram of 1,400 bytes."""
+"""The size limit of a value, chosen so that a record fits into a datagram of 1,400 bytes."""
 KIND_CHARS_MAX = 16
 LIFETIME_S_MAX = 8 * 86_400
 """The longest lifetime of a record. An issuer that needs more must sign the record again."""

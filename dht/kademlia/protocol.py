@@ -66,12 +66,16 @@ INTRODUCTIONS_MAX = 2
 SUSPECTS_MAX = 256
 """The most contacts in the queue for a ping that checks whether they are still alive."""
 NAMED_MAX = 256
-"""The most contacts that other peers have reported and that are queued for a first ping."""
+"""The size limit of the queue of contacts that other peers have reported to us, and that we have
+yet to ping.
+"""
 GONE_MAX = 512
 GONE_S = 10.0
 """After a contact has failed or left, other peers' reports of it are ignored for this long."""
 CLAIMS_MAX = 64
-"""The most addresses that peers have advertised as their own and that are queued for a test."""
+"""The size limit of the queue of addresses that peers have advertised as their own, and that we
+have yet to verify with a ping.
+"""
 PAGE_OVERHEAD_BYTES = 16
 VALUE_CONTACTS_MAX = 8
 """The most contacts on the first page of an answer to a request for records."""
@@ -126,7 +130,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.on_kept: Callable[[bytes], None] = lambda key: None
 
     def __getattr__(self, name: str) -> NoReturn:
-        """Raise AttributeError. The base class would turn a mistyped name into a remote call."""
+        """Raise AttributeError, because the base class would turn a typo into a remote call."""
         raise AttributeError(name)
 
     def attach(self, rpc: Rpc) -> None:
@@ -137,7 +141,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     # ---- maintaining the routing table ----
 
     def chain_of(self, key: bytes) -> Chain | None:
-        """Return the valid chain of a peer or of a stored record's issuer, or None."""
+        """Return the valid certificate chain of a peer or of a record's issuer, or None."""
         return self.introductions.chain_of(key)
 
     def heard(self, contact: Contact) -> None:
@@ -204,9 +208,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.left.discard(self._gone_s.popitem(last=False)[0])
 
     def _meet(self, contact: Contact) -> None:
-        """Schedule a ping for a contact that another peer reported, if the routing table has room
-        for the contact.
-        """
+        """Schedule a ping for a contact reported by another peer, if the routing table has room."""
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
         gone_s = self._gone_s.get(contact.id, float("-inf"))
         if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
@@ -263,8 +265,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         raise CodecError(f"a datagram of kind {kind!r} is not a request")
 
     def rpc_hello(self, sender: Contact, hello: Hello) -> tuple[Kind, bytes]:
-        """Store the sender's certificates. If the sender is a member, return the requested part of
-        the certificate chain that it asks for.
+        """Store the sender's certificates, and answer its request for a certificate chain.
+
+        Only a member gets the chain. A long chain is sent in parts, one for each request.
         """
         try:
             self.introductions.trust.learn(hello.certificates, self.clock())
@@ -414,7 +417,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     async def believe(self, source: Contact, record: Record) -> bool:
         """Return whether `record` is valid and was issued by a member.
 
-        If the issuer's chain is unknown, it is fetched from `source`.
+        If the issuer's certificate chain is unknown, it is fetched from `source`.
         """
         try:
             verify_record(self.membership.grid, record, self.clock())

@@ -23,8 +23,8 @@ MEMBER = (1_000.0, 4_000)
 and 65 requests.
 """
 NEWCOMER = (10.0, 50)
-"""The limit for requests that have one member's key but lack a token or come from a new address. A
-member needs only two such requests to confirm a new address.
+"""The limit, per member, for requests that carry the member's key but lack a token or come from a
+new address. A member needs only two such requests to confirm a new address.
 """
 SOCKET = (20.0, 100)
 """The limit for strangers at one host and port. An exchange of certificates takes 2 to 8
@@ -35,8 +35,8 @@ SOURCE = (200.0, 1_000)
 and start its machines at once.
 """
 STRANGERS = (500.0, 2_000)
-"""The limit for all strangers that have a token. A separate limit of the same size applies to all
-strangers without a token. At this limit, serving one group takes about 7 % of a core.
+"""The combined limit for all strangers that have a token. Strangers without a token share a
+separate limit of the same size. Serving either group at its limit takes about 7 % of a core.
 """
 
 

@@ -84,8 +84,8 @@ class Placed(_Value, frozen=True, tag=4):
 
 
 class Collected(_Value, frozen=True, tag=5):
-    """Removes the records of garbage blobs, to which no path refers. A blob is kept if a path has
-    started to refer to it again in the meantime.
+    """Removes the records of garbage blobs, which are blobs that no path refers to. If a path has
+    started to refer to one of these blobs in the meantime, that blob is kept.
     """
 
     blobs: tuple[BlobId, ...]
@@ -123,9 +123,9 @@ class Merge(_Value, frozen=True, tag=6):
 class Confirmed(_Value, frozen=True, tag=7):
     """Marks a provisional catalogue as confirmed.
 
-    A catalogue is provisional if a minority of its replicas continued it while the others were
-    unreachable. This operation records that those others can no longer form a majority and continue
-    a competing catalogue.
+    A catalogue is provisional if a minority of its replicas kept changing it while the other
+    replicas were unreachable. This operation records that the other replicas can no longer form a
+    majority, so they can't maintain a competing catalogue.
     """
 
 

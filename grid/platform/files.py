@@ -47,8 +47,8 @@ def sync(fd: int) -> None:
 
 
 def uncache(path: os.PathLike[str]) -> None:
-    """Advise the kernel to start writing a file to disk, and to drop the pages that are already
-    written from its cache.
+    """Advise the kernel to start writing a file to disk, and to evict the file's already written
+    pages from the page cache.
     """
     if advise := optional(os, "posix_fadvise"):
         with suppress(OSError), FileIO(path) as file:

@@ -28,8 +28,8 @@ from grid.protocol.signed import Signed, open_signed
 RECEIPT_DOMAIN: Final = "grid/receipt/1"
 VERDICT_DOMAIN: Final = "grid/verdict/1"
 HASH_BYTES: Final = 16
-"""The number of bytes of a result's BLAKE3 hash that a receipt keeps. This is enough because a
-cheating peer would need a second preimage of an honest result, not just a collision.
+"""The length to which a result's BLAKE3 hash is truncated in a receipt. This length is enough
+because a cheating peer would need a second preimage of an honest result, not just a collision.
 """
 VERDICT_BYTES_MAX: Final = 32 << 10
 """The largest size of a verdict, which leaves room for three receipts of the largest size."""

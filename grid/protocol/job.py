@@ -27,8 +27,8 @@ BlobId = bytes
 
 SPEC_DOMAIN: Final = "grid/job/1"
 FORMAT_1_FIELDS: Final = 18
-"""The number of fields in a spec signed by the first release (format 1). The last is
-`owner_name`.
+"""The number of fields in a spec signed by the first release (format 1). The last of those fields
+is `owner_name`.
 """
 
 PENDING: Final = "pending"
@@ -80,8 +80,8 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     random peers, the chance is 60 %.
     """
     strict: bool = False
-    """True if the job must wait for a majority of the peers that store its log, rather than
-    continue on the survivors.
+    """True if the job must pause when most of the peers that store its log are unreachable.
+    Otherwise the job continues on the remaining peers.
     """
     alone_after_s: float = 120.0
     """The time for which output is withheld when most of the peers that store the log are
@@ -130,7 +130,9 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     cwd: str = ""
     """The path, inside the archive `code`, of the folder in which the script starts."""
     left: tuple[str, ...] = ()
-    """Folders that the script may try to read but that were not sent, relative to `cwd`."""
+    """The folders that the script may try to read, but that were not sent with the job. The paths
+    are relative to `cwd`.
+    """
     lay_out: bool = False
     """True if a peer must download all input files before it runs its first task. Otherwise it
     downloads a file when a task receives it.
@@ -149,9 +151,11 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         """Decode a spec that the first release, 19180a6, signed. Return None for any other data.
 
         That release had an unused text option in the position of `JobOptions.alone_after_s`.
-        Otherwise its fields are the same as the first fields of `JobSpec`. Release 871222d
-        cannot read such a spec, so the result lists the feature `FORMAT_1` in its `needs`.
-        `codec.decode` calls this method when normal decoding fails.
+        Otherwise its fields are the same as the first fields of `JobSpec`. `codec.decode` calls
+        this method when normal decoding fails.
+
+        Peers of the next release, 871222d, cannot read such a spec. To keep them out of the job,
+        the returned spec lists the feature `FORMAT_1` in its `needs`.
         """
         try:
             fields = codec.decode(payload, list[Any])

@@ -65,8 +65,9 @@ class Scheduler(Dispatcher):
         """
         self.replayer: Replayer | None = None
         self._replay_holds: Callable[[], list[TaskRange]] = list
-        """A function that returns the unfinished tasks that the replayer holds back. It is kept
-        separately, because such tasks can remain after `replayer` is cleared.
+        """A function that returns the unfinished tasks that the replayer holds back. (The replayer
+        answers a restarted script's calls from the job's log.) The function has an attribute of its
+        own, because such tasks can remain after `self.replayer` is cleared.
         """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
@@ -95,12 +96,14 @@ class Scheduler(Dispatcher):
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
 
     def start_replay(self, replayer: Replayer) -> None:
-        """Answer the script's calls from an earlier leader's record, wherever that is possible."""
+        """Begin a replay, which answers the script's calls with the results that an earlier leader
+        has logged, wherever that is possible.
+        """
         self.replayer = replayer
         self._replay_holds = replayer.held
 
     def in_transit(self) -> list[TaskRange]:
-        """Extend `Dispatcher.in_transit` by the tasks that a replay or the gate holds back."""
+        """Return the tasks of `Dispatcher.in_transit`, plus those held by a replay or the gate."""
         return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:
@@ -179,8 +182,8 @@ class Scheduler(Dispatcher):
             post_body(self.spool, worker.post, answer, data)
 
         if isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
-            # The gate must learn that this stage's tasks make calls. Its answer is ignored, because
-            # it always allows such calls on the leader.
+            # The gate must learn that this stage's tasks make calls. We ignore the gate's answer,
+            # because the gate always allows such calls on the leader.
             self.gate.admit_call(self.me, message.parent_stage)
         try:
             self.relay_from(worker, post, message, body)
@@ -219,8 +222,8 @@ class Scheduler(Dispatcher):
             producer.close()
 
     def close_children(self, peer: PeerId) -> list[int]:
-        """Cancel the calls of all tasks on a peer that is gone, and return the tokens of their
-        workers.
+        """Cancel the calls of all tasks on a peer that is gone, and return the tokens (the peer's
+        ids) of the workers that ran those tasks.
         """
         tokens = [key[1] for key in self._children if isinstance(key, tuple) and key[0] == peer]
         for token in tokens:

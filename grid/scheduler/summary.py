@@ -29,12 +29,12 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
 ROW_PEERS_MAX: Final = 8
-"""A job's row in `grid jobs` names at most this many machines, those that ran the most tasks."""
+"""The most machines in a job's row of `grid jobs`. Those that ran the most tasks are listed."""
 SHOWN_BYTES_MAX: Final = 16 << 20
 """`unpack_shown` decompresses at most this many bytes, because the data comes from another peer."""
 OUTCOME_BYTES_MAX: Final = 4 << 20
-"""The size limit of an encoded outcome. Most of an outcome is the list of the job's output files,
-and a longer list could not be passed to a command.
+"""The size limit of an encoded outcome, which consists mostly of the list of the job's output
+files. A larger outcome could not be passed to a command.
 """
 STAGES_TOLD_MAX: Final = 200
 """A command that shows a job's progress gets at most this many stages in each answer, because a
@@ -210,8 +210,8 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
     return {
         **{key: shown[key] for key in same},
         "replicas": len(shown["replicas"]),
-        # The caller sets this if the job continued on both sides of a network split and ended on
-        # both.
+        # The caller sets this flag if a network split left two runs of the job, and both runs have
+        # ended.
         "conflict": False,
         "done": sum(stage["done"] for stage in stages),
         "total": sum(stage["total"] for stage in stages),

@@ -56,9 +56,9 @@ missing.
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
-"""If a second process connects with the key of a connected peer, the first has this long to prove
-that it is alive. A peer that restarts after a power cut is therefore delayed this long if its old
-connection still looks open.
+"""If a second process connects with the key of a connected peer, the first process has this long to
+prove that it is alive. A peer that restarts after a power cut is therefore delayed this long if its
+old connection still looks open.
 """
 IDLE_S: Final = 300.0
 """A connection that has carried only pings for this long is closed, unless one side has asked to
@@ -74,8 +74,8 @@ When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False
 queue is full, the connection stops reading.
 """
 UNREPORTED_LINKS_MAX: Final = 8
-"""The most connections of one peer whose end has not yet been reported to the daemon's handler.
-Further connections are refused.
+"""The limit on one peer's connections that are either still open, or closed without the daemon's
+handler having been notified yet. Further connections from that peer are refused.
 """
 REQUESTS_RUNNING_MAX: Final = 64
 """The most requests from one peer that are handled concurrently."""
@@ -96,20 +96,21 @@ milliseconds, but the limit must be high, because all peers that learn of a new 
 peer that runs it at nearly the same time.
 """
 HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
-"""The rate per second and the burst size for one host's handshakes that do not prove membership. At
-this rate, `HALF_OPEN_MAX` waiting handshakes all start before they time out.
+"""The rate per second and the burst size for one host's handshakes that do not prove membership.
+The rate is high enough that even a full queue of `HALF_OPEN_MAX` handshakes gets started before any
+of them times out.
 """
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
 """The rate per second and the burst size for non-members' handshakes from all hosts together. They
 cost about a quarter of a core.
 """
 OPENING_BYTES: Final = 1_200
-"""The padding in a handshake's first message. The answer may not be longer than that message, and
-this size allows an answer with a few certificates.
+"""The size of the padding in a handshake's first message. The answer must not be longer than the
+first message, so the padding makes room for an answer with a few certificates.
 """
 JOINS_MAX: Final = 128
-"""The most machines that are being admitted concurrently. Far fewer machines may wait while their
-unknown invites are looked up, so those machines cannot block the ones with known invites.
+"""The most machines that are being admitted concurrently. A much lower limit applies to machines
+whose invite this peer must first look up, so they cannot crowd out machines with known invites.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25

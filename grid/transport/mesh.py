@@ -306,16 +306,16 @@ class Mesh:
         return self._accept(channel, address, began)
 
     def _accept(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """Decide on a member's incoming connection from `address`, and start to use it if it is
-        accepted.
+        """Decide on a member's incoming connection from `address`, and start to use the connection
+        if it is accepted.
 
         If two peers dial each other at the same time, the connection opened by the peer with the
         lower id wins. That peer therefore refuses the incoming connection once its own dial has
         authenticated the other side.
 
-        `began` is the time at which the incoming connection arrived. If that was before our own
-        dial completed, the other side has already abandoned the incoming connection. Accepting it
-        would replace a working connection with a dead one.
+        `began` is the time at which the incoming connection arrived. If it arrived before our own
+        dial completed, the other side has already abandoned it. We refuse such a connection,
+        because accepting it would replace a working connection with a dead one.
         """
         remote = self._remote(channel.peer)
         self._book.learn_from(channel.hello, address, dialled=False)
@@ -358,7 +358,7 @@ class Mesh:
         return [link for link in self._links if link.quiet and link.last_used < until]
 
     def _adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
-        """Make `channel` the control connection to `remote`, replacing any previous one."""
+        """Make `channel` the control connection to `remote`, replacing any previous connection."""
         if remote.link is not None:
             self._lose(remote, remote.link, "replaced by a newer connection")
         if remote.dial is not None and not channel.initiator:
@@ -415,9 +415,9 @@ class Mesh:
             ).aclose()
 
     async def knock(self, address: Address) -> None:
-        """Connect to the member at `address` to find out whether this peer has been revoked.
+        """Connect to the member at `address` to find out whether our own membership was revoked.
 
-        If it has, the member refuses the connection and sends the signed revocation as proof.
+        If so, that member refuses the connection and sends the signed revocation as proof.
         """
         with suppress(OSError, HandshakeError):
             await (await self._dialler.open(address, KNOCK)).aclose()

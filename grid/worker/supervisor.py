@@ -77,8 +77,8 @@ class WorkerSupervisor:
         self.reruns: list[TaskRange] = []
         """The tasks that are each waiting for a fresh worker after running out of memory."""
         self.was_tainted = False
-        """True once a worker has reported that a task modified an object from `grid.put`, which the
-        worker's tasks share (see `wire.Tainted`).
+        """True once a worker has reported that a task modified an object from `grid.put`. That
+        matters because all tasks in a worker share one copy of such an object (see `wire.Tainted`).
         """
         self.last_progress_s = trio.current_time()
         """The time at which a worker last reported a task, on trio's clock."""
@@ -196,8 +196,8 @@ class WorkerSupervisor:
                     self._runner.scheduler.relay(worker, message, body)
 
     def _done(self, worker: WorkerHandle, message: wire.Done, data: bytes) -> None:
-        """Pass results to the scheduler. They must continue where the bundle's last report
-        ended.
+        """Pass results to the scheduler. The results must start at the bundle's first task that has
+        not been reported yet.
         """
         bundle = worker.bundles.get(message.bundle)
         if bundle is None or message.lo != bundle.at or not bundle.at < message.hi <= bundle.hi:
@@ -235,9 +235,9 @@ class WorkerSupervisor:
 
     def _returned(self, worker: WorkerHandle, message: wire.Returned) -> None:
         """Queue the tasks that a worker has handed back without starting them."""
-        # A negative `lo` returns the whole bundle, so the shared memory with the bundle's arguments
-        # can be reused at once. A worker that keeps a part of the bundle still maps that memory,
-        # and sends `wire.Unmapped` when it has finished.
+        # A negative `lo` means that the worker hands back the whole bundle, so the shared memory
+        # with the bundle's arguments can be reused at once. A worker that keeps a part of the
+        # bundle still maps that memory, and sends `wire.Unmapped` when it has finished.
         if message.lo < 0:
             worker.unmapped(message.bundle, clean=True)
         bundle = worker.bundles.get(message.bundle)

@@ -82,7 +82,7 @@ class Services:
     nursery: Nursery
     """The peer's own nursery, for background work that may outlive the job that started it."""
     worker_bytes_max: int = 0
-    """The memory limit of a worker whose tasks declare none. Zero means no limit."""
+    """The memory limit of a worker whose tasks don't declare a limit. Zero means unlimited."""
     count_slots: Callable[[], Awaitable[int]] | None = None
     """A function that returns the number of slots (tasks that can run at once) in the whole
     grid.
@@ -308,7 +308,8 @@ async def open_workspace(
 async def _give_up(error: Exception) -> None:
     """Raise `error` to close the workspace.
 
-    The short delay lets the job's leader first receive the reports of why its tasks were killed.
+    A short delay comes first, so that the job's leader can still receive the reports that explain
+    why the job's tasks were killed.
     """
     await trio.sleep(HEARTBEAT_S)
     raise error

@@ -176,15 +176,16 @@ class Captures:
         try:
             now = self._dump(thing)
         except Exception:
-            # The data could be pickled before, so it has changed. Sending the function again will
-            # produce an error that names the offending part.
+            # Pickling succeeded when the snapshot was taken, so the data must have changed. The
+            # caller will send the function again, which raises an error that names the offending
+            # part.
             return True
         if len(now) != len(self._before) or not all(map(_same_bytes, now, self._before)):
             return True
         self._compared += sum(map(len, self._before))
         if self._compared > COMPARED_BYTES_WARN:
-            # The count can never reach the limit again from this value, so the warning is not
-            # repeated.
+            # Start the count so far below zero that it never reaches the limit again. The warning
+            # is then not repeated.
             self._compared = -sys.maxsize
             self._warn()
         return False

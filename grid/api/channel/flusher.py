@@ -43,7 +43,7 @@ class Flusher:
                     self._start_thread("grid-flusher", self._run)
 
     def soon(self, stage: Stage) -> None:
-        """Flush `stage` in about `FLUSH_S`. Once the thread runs, a finalizer may call this too."""
+        """Flush `stage` in about `FLUSH_S`. This is safe in a finalizer once the thread runs."""
         self._stages[stage] = None
         if not self._awake:
             self._awake = True

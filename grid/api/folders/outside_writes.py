@@ -42,7 +42,7 @@ _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 
 
 class Outside:
-    """The writes outside the job's folder by this process and by the tasks that it has called."""
+    """Tracks what this process, and the tasks that it calls, write outside the job's folder."""
 
     def __init__(self) -> None:
         self.new: list[Change] = []
@@ -87,7 +87,7 @@ class Outside:
 
     def hold(self, path: str) -> bool:
         """Mark the file at an absolute path as belonging to the running task, so that other workers
-        don't send it.
+        don't send the file with their results.
 
         Return True if the file was marked. That happens only in a worker, and only for a path in a
         private folder.
@@ -133,7 +133,7 @@ class Outside:
     def has_removed(self, path: str) -> bool:
         """Return True if this process has removed `path` from a private folder.
 
-        The sandbox is then not the reason why the path is missing.
+        Callers use this to avoid blaming the sandbox for a path that the job itself has removed.
         """
         return path in self._removed
 
@@ -181,9 +181,7 @@ class Outside:
             leftovers.deliver(own, os.getcwd() if self._setup is None else self._setup.workdir)
 
     def own(self) -> dict[str, str]:
-        """Map the name of each file in this process's sandbox that is to be delivered to the file's
-        path.
-        """
+        """Return the files to deliver from this process's own sandbox, as a map of name to path."""
         private, leftovers = self._private, self._leftovers
         own = (
             {}
@@ -212,7 +210,7 @@ class Outside:
         )
 
     def leftovers(self, has_file: bool = False) -> Leftovers:
-        """Return the collection of other sandboxes' files, creating it if necessary.
+        """Return the collection of files from other sandboxes, creating it if necessary.
 
         `has_file` means that a file is about to be added to the collection.
         """
@@ -231,8 +229,8 @@ class Outside:
     def arrive(self, found: Iterable[Change], call: int) -> list[Change]:
         """Handle the warnings and private files in a task's changes, and return the other changes.
 
-        `call` is the number of the task's call. A worker whose own task made the call forwards the
-        warnings and files to its caller.
+        `call` is the number of the call that started the task. If this process is itself a worker,
+        it forwards the warnings and files to its own caller.
         """
         rest = []
         for change in found:

@@ -108,15 +108,17 @@ class Process:
         self._modules = 0
         """The size of `sys.modules` when `_watch` last looked for setters to patch."""
         self._assigned: frozenset[str] = frozenset()
-        """The variables whose attributes the script assigns, such as `a` in `a.b = 1`. No setter
-        reports such an assignment, so the attributes are polled.
+        """The names of the variables whose attributes the script assigns, such as `a` in `a.b = 1`.
+        No setter reports such an assignment, so the attributes are polled.
         """
         self._assigns_imported = False
         """True if the script imports one of the `_assigned` names, perhaps inside a function."""
         self._names = vars(sys.modules["__main__"]).keys()
         """A live view of the global names in `__main__`."""
         self._switches = False
-        """True if a library from `switches.py` is loaded, whose options are read at every call."""
+        """True if one of the libraries listed in `switches.py` is loaded. The options of those
+        libraries are read at every call.
+        """
         self._base: dict[str, Any] = {}
         """The baseline: the value of each setting in a fresh process of the job."""
         self._local = threading.local()
@@ -271,7 +273,7 @@ class Process:
     def adopt(self) -> None:
         """Add the settings that imports have changed to the baseline, so that they aren't undone.
 
-        Settings that the caller has set itself keep the caller's values.
+        If the task's caller has sent its own value for a setting, that value still applies.
         """
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
@@ -307,7 +309,8 @@ class Process:
             touched = seen.versions.get(name) != self._versions[name] or (
                 setting.contextual and not same_context
             )
-            # Logging is read along with the polled settings, to detect `logging.captureWarnings`.
+            # A call of `logging.captureWarnings` shows up as a change in the polled values, so the
+            # logging settings are read again whenever those values change.
             polled = name == "decimal" or (
                 not same_polled and (setting.polled or name == "logging")
             )

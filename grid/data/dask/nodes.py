@@ -26,8 +26,8 @@ from grid.data.sharing import is_placeholder, load
 class KeyNumbers:
     """A callable that numbers keys from 0, in the order in which it first sees them.
 
-    `keys` lists the keys in that order. Callers traverse a graph by numbering further keys while
-    they iterate over this list.
+    `keys` lists the keys in that order. A caller can use this list as a work queue to traverse a
+    graph, because each newly numbered key is appended to it.
     """
 
     def __init__(self) -> None:

@@ -72,7 +72,8 @@ INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MAR
 SINGLE = 3
 """The mode of an aggregate that computes its groups in one step, without partial results."""
 
-# The other constants are field numbers. Each name starts with the protobuf message that has it.
+# The remaining constants are field numbers. Each name starts with the name of the protobuf message
+# that contains the field.
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE = 3
 KEPT_COLUMNS = 9
@@ -103,10 +104,10 @@ class Split(NamedTuple):
     """A file, or a byte range of a file, that a scan reads."""
 
     source: Any
-    """The identity of the file, whose type changes on the way to the task.
+    """The identity of the file. The type of this value changes on the way to the task.
 
-    The planner stores the file's index among the query's files. The script replaces that with a
-    `grid.File` or the file's bytes, and the task replaces those with a local path.
+    The planner stores the file's index among the query's files. The script replaces the index with
+    a `grid.File` or the file's bytes. Finally, the task replaces either with a local path.
     """
     size: int
     """The size of the whole file in bytes."""
@@ -143,8 +144,8 @@ class Node:
     first: int = 0
     """The index that this node's first partition had before `restricted` selected a range."""
     is_runtime_filter: bool = False
-    """True for a semi join that only drops rows which a later join would drop anyway. Removing it
-    doesn't change the result (see `runtime_filters.py`).
+    """True for a semi join that only drops rows which a later join would drop anyway. Removing such
+    a semi join doesn't change the result (see `runtime_filters.py`).
     """
 
     @property
@@ -188,8 +189,9 @@ class Node:
         # A null-aware join implements NOT IN, where a null in any partition affects all rows.
         if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):
             return False
-        # Every task has the whole left side. Join types that emit left rows on their own, such as
-        # unmatched rows, would emit them once in each task.
+        # Every task has the whole left side of such a join. Some join types emit left rows without
+        # a right row, for example unmatched rows. Every task would emit those rows, so they would
+        # be duplicated.
         if self.kind in JOINS and self.collects:
             return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
         return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}

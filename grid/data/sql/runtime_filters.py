@@ -124,9 +124,7 @@ class _Placer:
                     return
 
     def _lineage(self, number: int) -> set[int]:
-        """Return `number` and the numbers of all stages that this stage depends on, even
-        indirectly.
-        """
+        """Return the stage number `number`, and those of all stages on which that stage depends."""
         found: set[int] = set()
         new = {number}
         while new:
@@ -142,8 +140,8 @@ class _Placer:
         """
         while origin := _origin(node, column):
             node = node.inputs[origin[0]]
-            # A scan of a stage's output names its columns by number, so keep the column's real name
-            # there.
+            # A scan of a stage's output calls its columns "0", "1" and so on. When we reach such a
+            # scan, we therefore keep the previous `column`, which has the real name.
             column = origin[1] if node.stage is None else column
         if node.stage is None or node.stage in barred or self._readers[node.stage] > 1:
             return False
@@ -203,8 +201,8 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
 def _has_plain_groups(aggregate: Node) -> bool:
     """Return whether `aggregate` is a plain GROUP BY.
 
-    ROLLUP, CUBE and GROUPING SETS also count a row in groups without its key, so a filter below
-    them would change those groups.
+    With ROLLUP, CUBE and GROUPING SETS, a row also contributes to totals that ignore the key.
+    Filtering rows by key before such an aggregate would change those totals.
     """
     return packed(aggregate.settings, plan.AGGREGATE_SETS) == [0] * len(
         every(aggregate.settings, plan.AGGREGATE_KEYS)

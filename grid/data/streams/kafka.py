@@ -19,7 +19,9 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch
 
 CONNECT_S: Final = 15.0
 RECONNECT_S: Final = 300.0
-"""The connection timeout after the first read. It is long because the brokers may be restarting."""
+"""The connection timeout for every read except the first. It is long because the brokers may be
+restarting.
+"""
 MESSAGES_MAX: Final = 1_000
 """The largest number of messages that one call takes from the Kafka client."""
 POLL_S: Final = 0.05

@@ -51,14 +51,15 @@ LIST_BYTES_MAX: Final = 1 << 20
 LISTED_MAX: Final = 2_000
 """The most archived jobs that are considered when the asker wants older jobs to be listed too."""
 MATCHES_MAX: Final = 8
-"""The number of archived jobs that a search by name, or by the start of an id, returns."""
+"""The most archived jobs that are returned by a search for a name or an id prefix."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
 
 
 class ListQuestion(msgspec.Struct, frozen=True):
-    """The parameters of the method "jobs". Older releases, which keep only recent jobs, ignore
-    them.
+    """The parameters of the method "jobs", which lists jobs.
+
+    Older releases ignore these parameters, because those releases keep only recent jobs.
     """
 
     older: bool = False
@@ -69,7 +70,7 @@ class ListQuestion(msgspec.Struct, frozen=True):
 
 @dataclass
 class JobAnswers:
-    """Answers questions from the jobs in this peer's registry."""
+    """Answers questions about the jobs in this peer's registry."""
 
     jobs: JobRegistry
     check_cancel: Callable[[JobRun, PeerId, bool], None]
@@ -77,7 +78,7 @@ class JobAnswers:
     true if the user passed `--force`.
     """
     refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
-    """A function that returns which machines refuse to run a job, as reasons for `grid explain`."""
+    """A function that describes the machines that refuse to run a job, for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
     """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
 
@@ -90,9 +91,9 @@ class JobAnswers:
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
-            # Older releases don't know the code "removed". If they get it from a leader, they give
-            # up, although a replica may still have the job. Questions meant for a leader are
-            # therefore answered with "unknown-job", which makes the asker try the replicas.
+            # Older releases don't know the error code "removed". If a leader sends them that code,
+            # they give up, although a replica may still have the job. Questions meant for a leader
+            # are therefore answered with "unknown-job", which makes the asker try the replicas.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error

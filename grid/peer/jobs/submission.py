@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
-"""For each replica that a job wants, a submission tries to have this many connected peers to choose
-from. The choice prefers the peers that have been running the longest.
+"""The number of connected peers that a submission tries to have as candidates for each replica of
+the job's log. Among the candidates, the peers that have been running longest are preferred.
 """
 CANDIDATES_S: Final = 0.5
 """The time that a submission waits for more connections if it has too few candidates."""
@@ -59,7 +59,7 @@ SEARCH_S: Final = 3.0
 
 @dataclass
 class Submissions:
-    """Accepts submissions of this machine's user."""
+    """Accepts the jobs that this machine's user submits."""
 
     membership: Membership
     store: BlobStore
@@ -170,7 +170,7 @@ class Submissions:
         return replace(spec, replicas=tuple(self.choose(spec)))
 
     async def connect_widely(self) -> None:
-        """Connect to more members of the grid, because no connected one can run a job."""
+        """Connect to more members of the grid. Call this if no connected peer can run a job."""
         await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
 
     async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:

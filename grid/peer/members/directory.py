@@ -70,7 +70,7 @@ class Directory:
             self._unsaved.set()
 
     async def run(self) -> None:
-        """Save the machines whenever they have changed, until cancelled."""
+        """Save the directory to disk whenever it has changed, until cancelled."""
         while True:
             await self._unsaved.wait()
             try:
@@ -97,7 +97,7 @@ class Directory:
                         nursery.start_soon(meet, contact)
 
     def machines(self) -> dict[bytes, lineage.Machine]:
-        """Return all known machines by key, this one and revoked ones included."""
+        """Return all known machines by public key, including this machine and revoked machines."""
         return lineage.machines(
             self._roster, [*self._met.values(), (self._name, self._membership.chain)]
         )

@@ -39,8 +39,8 @@ from grid.storage.blobs.disk import Disk, RealDisk
 FAILED_MARK: Final = "failed"
 """The file that release 871222d left in the folder of a job that it could not read."""
 ALONE_MARK: Final = "alone"
-"""The file that marks a `grid.connect()` job. Its script ran in a process of the user, so the job
-can't be restarted.
+"""The file that marks a `grid.connect()` job. Such a job's script ran in the user's own process, so
+the peer can't restart the job.
 """
 SCRATCH: Final = ("code", "work", "inputs")
 """The subfolders of a job's folder in which a peer of format 1 ran the job. They are safe to

@@ -144,8 +144,8 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
-    # The note says that some machine has been able to start the job. Without it, the first upgraded
-    # machine would fail the job if it can't run the job itself.
+    # The note STARTABLE says that some machine has been able to start the job. Without the note,
+    # the first upgraded machine would mark the job as failed if that machine can't run it.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 

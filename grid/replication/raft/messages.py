@@ -120,7 +120,7 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def size_bytes(self) -> int:
-        """The size that is charged for this entry against all size limits."""
+        """The size of this entry, as counted by all size limits."""
         return len(self.data) + ENTRY_OVERHEAD_BYTES
 
     @property
@@ -193,8 +193,8 @@ class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
 class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The leader's entries that follow entry `prev_index`. Without entries, it is a heartbeat.
 
-    `sent_us` is the leader's time of sending. The reply echoes it, which lets the leader measure
-    how recently a majority followed it.
+    `sent_us` is the leader's time of sending. The reply echoes this time, so the leader can tell
+    how recently a majority of the voters still accepted it as leader.
     """
 
     term: Term

@@ -62,8 +62,9 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
     def met(self, voters: Iterable[bytes], revoked: Iterable[bytes] = ()) -> bool:
         """Return whether `voters` include a majority of each old group.
 
-        In that case no old group can still be running the job. Peers in `revoked` do not count
-        towards a group's size, because no member of the grid follows them.
+        In that case no old group can still be running the job. Peers in `revoked` have been
+        expelled from the grid and can't get any member's support, so they do not count towards a
+        group's size.
         """
         now, out = {*voters}, {*revoked}
         return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)
@@ -220,8 +221,8 @@ class JobState:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
         A segment holds the arguments of consecutive tasks, so it may extend beyond [lo, hi). The
-        tasks outside the range move to `left_segments` and `left_results`, where a replay can still
-        find them.
+        arguments and results of the tasks outside that range move to the stage's `left_segments`
+        and `left_results`, where a replay can still find them.
         """
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
@@ -308,9 +309,9 @@ class JobState:
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
-        If `turn` is not negative, the caller's event repeats a result that the script had already
-        received before the task was cancelled. In that case cancelled tasks are returned too, and
-        their cancellation is removed.
+        There is one exception, in stages whose results get turns. A `turn` of zero or more means
+        that the event being applied repeats a result which the script received before the task was
+        cancelled. Cancelled tasks are then returned too, and are no longer marked as cancelled.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)
@@ -446,8 +447,9 @@ class JobState:
         return True
 
     def branched(self, voters: tuple[bytes, ...]) -> Provisional:
-        """Return the `Provisional` for a branch that starts here. `voters` are the old group's
-        voters.
+        """Return the `Provisional` for a branch that starts from this state.
+
+        `voters` are the voters of the group that has lost its majority.
         """
         if self.provisional is not None:
             return Provisional(self.provisional.lengths, (*self.provisional.groups, voters))

@@ -106,7 +106,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
 
     When most copies of the log are unreachable, the remaining copies start a separate history of
     the job from a snapshot. For such a snapshot, pass `provisional`, which describes the start of
-    that history. It is encoded in place of `job_state.provisional`.
+    that history. The argument is then encoded in place of `job_state.provisional`.
     """
     renumbering = _Renumbering()
     stages = tuple(

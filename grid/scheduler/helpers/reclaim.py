@@ -46,7 +46,7 @@ class Reclaimer:
         outgoing: OutgoingQueue,
         request: Request,
     ) -> None:
-        """`busiest` returns the helpers that a given peer should ask for tasks, best first."""
+        """`busiest(peer)` returns the helpers that `peer` should ask for tasks, best first."""
         self._scheduler = scheduler
         self._busiest = busiest
         self._epoch = epoch

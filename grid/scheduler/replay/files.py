@@ -81,8 +81,9 @@ class RecordedFiles:
             post(wire.Reply(message.id, error=in_one_line(error)))
 
     def forget(self) -> None:
-        """Drop the unused answers that were recorded for `self.loop` or earlier. Call this after a
-        checkpoint, or when the script has ended.
+        """Drop the unused answers that were recorded during or before the script's latest
+        `grid.resume` loop. Call this after that loop has saved a checkpoint, or when the script has
+        ended.
 
         The user is warned if the earlier run made a change that this run has not repeated.
         """
@@ -115,8 +116,9 @@ class RecordedFiles:
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
             # Scripts take a lock by writing a file that must not exist yet. Such a file may contain
-            # the machine's name, which differs on a new leader. So its contents are not hashed, and
-            # the request still matches its record.
+            # the machine's name, which differs on a new leader. The contents of such a file are
+            # therefore left out of the hash that identifies the request, so that the request still
+            # matches its record.
             for path in staged if request.overwrite else ():
                 with exchange.open(path) as file:
                     await trio.to_thread.run_sync(
@@ -144,7 +146,7 @@ class RecordedFiles:
 
 
 def _paths(request: file_requests.Request) -> tuple[str, ...]:
-    """Return the paths that a request lists or changes. Requests without any are not recorded."""
+    """Return the paths that a request lists or changes. A request without paths isn't recorded."""
     match request:
         case file_requests.List(path):
             return (path,)

@@ -63,8 +63,8 @@ class PeerTally:
 
 
 class Item(msgspec.Struct):
-    """The outcome of a range of settled tasks: results, a failure, or neither if it was
-    cancelled.
+    """The outcome of a range of settled tasks. It holds their results or a failure, or neither if
+    the tasks were cancelled.
     """
 
     body: Payload | None = None
@@ -98,7 +98,7 @@ class StageOwner(Protocol):
         """
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        """Take the outcome of tasks [lo, hi), which a replay does not hold back any longer."""
+        """Take the outcome of tasks [lo, hi) after a replay has stopped holding it back."""
 
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
@@ -123,13 +123,13 @@ the request, a function that sends the reply, and whether the process is a task.
 def allow_feature(
     request: wire.Need, post: Callable[[wire.ToChild, Payload], None], nested: bool
 ) -> None:
-    """Allow a feature at once. This is right for a job that has no other peers."""
+    """Allow a feature at once. This `NeedHandler` suits a job that runs on one peer only."""
     post(wire.Reply(request.id), b"")
 
 
 @dataclass(frozen=True, slots=True)
 class HelperHooks:
-    """All that the dispatcher knows of the job's helpers. The defaults suit a job that has none."""
+    """The dispatcher's only interface to the job's helpers. The defaults suit a job without any."""
 
     speculator: Speculator | None = None
     """Learns how long tasks take, in order to find the late ones."""
@@ -177,7 +177,9 @@ class Dispatcher:
         """The owners that were asked to pause, because too many of their tasks are unsettled."""
 
     def in_transit(self) -> list[TaskRange]:
-        """Return the unsettled tasks that are not lost, although no queue or worker has them."""
+        """Return the unsettled tasks that no queue or worker has, but that must not count as
+        lost.
+        """
         return self.hooks.in_transit()
 
     def changed(self) -> None:
@@ -302,7 +304,8 @@ class Dispatcher:
     def close_stage(self, stage: StageState, total: int, recorded: bool = False) -> None:
         """Note that the stage has `total` tasks and gets no more.
 
-        `recorded` is True if the log says so already. Raises RefusedError if `total` is wrong.
+        `recorded` is True if the log already records the closing of the stage. Raises RefusedError
+        if `total` is wrong.
         """
         known = stage.total
         self.ledger.close_stage(stage.index, total)
@@ -327,7 +330,8 @@ class Dispatcher:
     def check_segment(self, index: int, task: int, name: bytes) -> None:
         """Raise RefusedError unless the task's arguments are in the segment called `name`.
 
-        A helper may have got the task from an earlier leader, whose script passed other arguments.
+        The check is needed because a helper may have received the task from an earlier leader,
+        whose run of the script passed different arguments.
         """
         known = self.runner.store.stages[self.ledger.stage(index).index]
         segment = known.segments.at(task)
@@ -340,7 +344,7 @@ class Dispatcher:
             held.digest = payloads.hash_of(held.body)
         if segment_name(segment.first, held.digest) != name:
             raise RefusedError(
-                f"task {task} of stage {index} was run with other arguments than the current ones"
+                f"task {task} of stage {index} was run with other arguments, which are outdated"
             )
 
     def complete(
@@ -373,8 +377,9 @@ class Dispatcher:
             return 0
         if isinstance(body, FileSlice):
             body.file.owners += len(new) - 1
-        # Delivering before recording lets the script continue sooner. But delivering a file hands
-        # it over to the script's process, so a file has to be recorded first.
+        # Delivering results before recording them lets the script continue sooner. That works only
+        # for results in memory. If `body` is a file, delivery gives the file away to the script's
+        # process, so the results must be recorded first.
         deliver_first = isinstance(body, bytes)
         if deliver_first:
             self._deliver(stage, new, first, body)

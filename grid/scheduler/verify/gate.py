@@ -54,9 +54,9 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
         lambda why: run.end(FAILED, None, why, "verify"),
     )
     gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
-    # The job must fail if it has used results that only proven liars vouched for. `save` checks
-    # that. It is called at once, because an earlier leader may have died after it logged a liar but
-    # before it failed the job.
+    # The job must fail if it has used a result whose only support came from peers that were later
+    # caught lying. `account.save` makes that check. We call it at once, because an earlier leader
+    # may have died after logging such a peer, but before marking the job as failed.
     account.save()
     return gate
 

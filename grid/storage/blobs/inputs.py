@@ -54,8 +54,8 @@ class InputTree:
         """
         self._store = store
         self._blobs = blobs
-        # These are the packs that this process has extracted. Files that were in the folder earlier
-        # are not trusted.
+        # These are the packs that this process has extracted. Any other pack is extracted even if
+        # its files already exist in the folder, because this process has not verified those files.
         self._done: set[BlobId] = set()
         self._locks: dict[BlobId, trio.Lock] = {}
 

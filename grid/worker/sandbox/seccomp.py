@@ -111,9 +111,9 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
         "mknod": 1,
         "mknodat": 2,
     }.items():
-        # Copying a folder that has the setgid bit also sets that bit on the copy, and such a copy
-        # must not fail. A filter can't tell folders from files, so it can't allow the chmod just
-        # for folders. Instead, the call reports success without doing anything.
+        # A program that copies a folder with the setgid bit calls chmod to set that bit on the
+        # copy, and must not get an error. A filter can't tell folders from files, so it can't allow
+        # the chmod just for folders. Instead, the call reports success without doing anything.
         if shares and "chmod" in name:
             wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
             yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]
@@ -123,7 +123,7 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
     # File leases (F_SETLEASE) are refused, because a lease would block the daemon when it opens
     # that file.
     yield "fcntl", errno.EINVAL, [_If(1, _EQUAL, _SET_LEASE)]
-    # fallocate could fill the disk between two measurements.
+    # fallocate is so fast that it could fill the disk between two of the daemon's measurements.
     yield "fallocate", errno.EOPNOTSUPP, []
     yield "clone", errno.EPERM, [_If(0, _ANY_BIT, _NEW_NAMESPACES)]
     # The daemon lists the open files of only one thread per process. The next two rules therefore
@@ -137,8 +137,8 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
     # Closing a socket with SO_LINGER can block. A job could send such a socket to the daemon and so
     # stall it. Setting the option is therefore ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_LINGER)]
-    # When the daemon can't inspect a socket, it charges the job for the default buffer size.
-    # Requests for another size are therefore ignored.
+    # When the daemon can't inspect a socket, it charges the job for the default buffer size. A
+    # larger buffer would escape that accounting, so requests to change the size are ignored.
     yield "setsockopt", _IGNORED, [_If(1, _EQUAL, _SOL_SOCKET), _If(2, _EQUAL, _SO_SNDBUF)]
     # A process that is not dumpable hides its open files from the daemon.
     yield "prctl", errno.EPERM, [_If(0, _EQUAL, _SET_DUMPABLE), _If(1, _EQUAL, 0)]

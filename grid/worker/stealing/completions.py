@@ -75,9 +75,9 @@ class CompletionQueue:
         self.job = job
         self.epoch = epoch
         self.filled = trio.lowlevel.ParkingLot()
-        """The task that sends batches waits here. It is woken when there may be a batch to send."""
+        """The coroutine that sends batches waits here, and is woken when a batch may be ready."""
         self.taken = trio.lowlevel.ParkingLot()
-        """The place to wait for the leader's next acknowledgement."""
+        """Coroutines wait here for the leader's next acknowledgement."""
         self.last_exchange_s = trio.current_time()
         """The time from which the resend timeout is measured. It is reset by an acknowledgement, by
         a resend, and by sending a batch when no other batch is unacknowledged.
@@ -93,8 +93,8 @@ class CompletionQueue:
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
         self._number = 0
         self._offered = 0
-        """The number of the last batch in this session that repeats results sent to a previous
-        leader.
+        """The number of the last batch that repeats old results in this session. Old results are
+        those that were first sent to a previous leader.
         """
         self._session = int(self.last_exchange_s * 1e6)
 

@@ -72,8 +72,8 @@ def bracketed(text: str) -> str:
     keys = [token.key for token in words]
     edits: list[Edit] = []
     # For each open bracket, `starts` has the index of the token at which the current condition
-    # began. The two sets hold the starts of conditions that contain IS DISTINCT FROM, and of those
-    # whose BETWEEN still awaits its AND.
+    # began. `comparing` holds the start indexes of conditions that contain IS DISTINCT FROM.
+    # `between` holds the start indexes of conditions that have a BETWEEN but not yet its AND.
     starts, comparing, between = [0], set(), set()
     for at, key in enumerate(keys):
         # After "." or AS, even a keyword is just a name.
@@ -106,7 +106,8 @@ def _edited(text: str, edits: list[Edit]) -> str:
 def _optimized(frame: Any) -> Any:
     """Return the optimized logical plan of `frame`, or None if DataFusion can't optimize it.
 
-    The error is ignored because the corrected query may work. If it doesn't, it fails later.
+    The optimizer's error is ignored, because the query may work once it is corrected. If the
+    corrected query is still broken, the error is raised when it runs.
     """
     try:
         return frame.optimized_logical_plan()

@@ -54,7 +54,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     asked: dict[str, databases.Described] = {}
 
     def add(key: str, name: str, source: Any, within: str) -> None:
-        """Add `source` to `tables` under `key`. The query `within` refers to it as `name`."""
+        """Add `source` to `tables` under `key`. The query `within` calls this table `name`."""
         try:
             found = _open(name, source, within, is_own=key == name)
         except FileNotFoundError as error:
@@ -71,8 +71,9 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         add(name, name, given.get(name, name), query)
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
-    # A view's tables, and views that the query uses only indirectly, get keys that contain a space.
-    # This keeps them apart from the query's own tables of the same name.
+    # Two kinds of entry get a key that contains a space: the tables of a view, and the views that
+    # the query uses only indirectly. Such a key can't collide with the name of a table that the
+    # query uses directly.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
