@@ -1,5 +1,6 @@
-"""`python -m benchmarks rivals|limits|scale|shapes|networks|sandbox|data`; others have modules of
-their own (README.md).
+"""Runs one of the benchmark programs, as `python -m benchmarks PROGRAM`.
+
+`PROGRAMS` lists them. The other benchmarks are run as modules of their own (see README.md).
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ PROGRAMS = {
 
 
 def main() -> None:
-    """Entry point."""
+    """Run the program that the first argument names."""
     name, words = sys.argv[1:2], sys.argv[2:]
     if not name or name[0] not in PROGRAMS:
         raise SystemExit(f"usage: python -m benchmarks {'|'.join(PROGRAMS)} [--help]")

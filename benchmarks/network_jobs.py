@@ -1,7 +1,7 @@
-"""The jobs of `python -m benchmarks networks`, submitted as `grid submit network_jobs.py ROW
-BYTES`.
+"""The jobs that `python -m benchmarks networks` measures.
 
-Tasks sleep, so that the machine's cores aren't the limit, and their data doesn't compress.
+Each is submitted as `grid submit network_jobs.py ROW BYTES`, where ROW names a function in `ROWS`.
+The tasks sleep, so that the machine's cores aren't the limit. Their data is incompressible.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Map = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 
 def nap(seconds: float) -> float:
-    """A task."""
+    """Sleep, and return the number of seconds slept."""
     time.sleep(seconds)
     return seconds
 
@@ -46,22 +46,22 @@ def reach(spread: Map, size: int) -> None:
 
 
 def short(spread: Map, size: int) -> None:
-    """1,000 tasks of 50 ms."""
+    """Run 1,000 tasks of 50 ms."""
     sum(spread(nap, [0.05] * 1000))
 
 
 def long(spread: Map, size: int) -> None:
-    """300 tasks of 1 s."""
+    """Run 300 tasks of 1 s."""
     sum(spread(nap, [1.0] * 300))
 
 
 def roaming(spread: Map, size: int) -> None:
-    """The same, while the submitter's network is gone for a second again and again."""
+    """Run `long`. Meanwhile, the benchmark repeatedly cuts the submitter's network for a second."""
     long(spread, size)
 
 
 def both_ways(spread: Map, size: int) -> None:
-    """100 tasks of 1 s, with so many bytes in and out."""
+    """Run 100 tasks of 1 s, each with an argument and a result of `size` bytes."""
 
     def turn(data: bytes) -> bytes:
         nap(1.0)
@@ -73,7 +73,7 @@ def both_ways(spread: Map, size: int) -> None:
 
 
 def file(spread: Map, size: int) -> None:
-    """64 tasks of 1 s that all read one file of the job."""
+    """Run 64 tasks of 1 s that all read the same input file."""
 
     def read(number: int) -> int:
         with open("input.bin", "rb") as stream:
@@ -86,7 +86,7 @@ def file(spread: Map, size: int) -> None:
 
 
 def results(spread: Map, size: int) -> None:
-    """24 tasks of 2 s with so many bytes of result."""
+    """Run 24 tasks of 2 s that each return `size` bytes."""
 
     def make(seed: int) -> bytes:
         nap(2.0)
@@ -100,6 +100,7 @@ def results(spread: Map, size: int) -> None:
 ROWS = {each.__name__: each for each in (reach, short, long, roaming, both_ways, file, results)}
 
 if __name__ == "__main__":
-    import grid  # not above: the rivals' workers import this module
+    # This import is not at the top, because Dask's and Ray's workers import this module too.
+    import grid
 
     ROWS[sys.argv[1]](grid.map, int(sys.argv[2]))

@@ -1,9 +1,10 @@
-"""The jobs of `python -m benchmarks networks` on Dask and Ray: `python -m benchmarks.network_rivals
-ENGINE HOST ROW BYTES`.
+"""Runs the jobs of `python -m benchmarks networks` on Dask and Ray, for comparison.
 
-Their clusters run already, as the grid's peers do, with the head on the submitter's machine. The
-input file gets to the workers as each engine's documentation says: `Client.upload_file`, and a
-runtime environment's `working_dir`.
+    python -m benchmarks.network_rivals ENGINE HOST ROW BYTES
+
+The engine's cluster must already be running, as the grid's peers are, with its head node on the
+submitter's machine. The input file is sent to the workers in the way that each engine documents:
+with `Client.upload_file` in Dask, and with a runtime environment's `working_dir` in Ray.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from benchmarks.network_jobs import PEERS, ROWS, SLOTS, Map
 
 PORT = 8786
 ENGINES = {"dask": "distributed", "ray": "ray"}
-"""Each with the module that it needs."""
+"""The module that each engine needs."""
 
 
 def daemons(engine: str, head: str, address: str, folder: Path) -> list[list[str]]:

@@ -42,7 +42,8 @@ def is_unusual(mean, before):
 
 
 def watch(path, follow):
-    recent = {}  # all that the loop remembers, so that another machine can go on with it
+    # `recent` holds the loop's whole state, so another machine can resume the loop after a failure.
+    recent = {}
     size = timedelta(weeks=1)
     for week in grid.windows(path, parse, size=size, state=recent, follow=follow, until=END):
         mean, before = week.value / week.count, recent.get(week.key, [])

@@ -30,7 +30,7 @@ print(f"SVC with {search.best_params_} reads {score:.1%} of unseen digits")
 
 
 def forward(weights, x):
-    """The hidden layer, and the probability of each digit."""
+    """Return the hidden layer's activations, and the probability of each digit."""
     hidden = np.maximum(x @ weights[0], 0)
     scores = hidden @ weights[1]
     odds = np.exp(scores - scores.max(axis=1, keepdims=True))
@@ -38,7 +38,7 @@ def forward(weights, x):
 
 
 def gradient(shard, weights):
-    """One shard's cross-entropy, and its gradient for each layer."""
+    """Return one shard's cross-entropy loss, and the loss's gradient for each layer."""
     x, y = shard
     hidden, probabilities = forward(weights, x)
     error = probabilities - np.eye(10)[y]
@@ -46,7 +46,7 @@ def gradient(shard, weights):
     return loss, x.T @ (error @ weights[1].T * (hidden > 0)), hidden.T @ error
 
 
-# A shard reaches a machine once. In each step only weights and gradients travel.
+# Each shard is sent to a machine only once. A step sends only the weights and gradients.
 shards = [
     grid.put(shard) for shard in zip(np.array_split(images, SHARDS), np.array_split(digits, SHARDS))
 ]

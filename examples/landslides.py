@@ -25,7 +25,7 @@ CELL_M = np.array([[92.5], [74.5]])  # three seconds of arc to the south and to 
 
 
 def surface(terrain, place):
-    """Height and gradient at these places, interpolated between the corners of their cells."""
+    """Return the height and gradient at each place, interpolated between its cell's corners."""
     i, j = cell = np.clip(place // CELL_M, 0, np.array(terrain.shape)[:, None] - 2).astype(int)
     u, v = place / CELL_M - cell
     corner = terrain[i, j]
@@ -37,7 +37,7 @@ def surface(terrain, place):
 
 
 def slide(terrain, friction, seed):
-    """The distance that each block of a batch runs and the height that it loses, in metres."""
+    """Return the distance that each block of a batch slides and the height it loses, in metres."""
     cells = np.random.default_rng(seed).uniform(
         40, np.array(terrain.shape)[:, None] - 40, (2, 100 * BLOCKS)
     )

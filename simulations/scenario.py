@@ -1,4 +1,4 @@
-"""Scenarios, TOML files in `scenarios/`: a world's machines, its jobs, its faults."""
+"""Loads the TOML files in `scenarios/`, which describe a simulation's machines, jobs and faults."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ FOLDER = Path(__file__).with_name("scenarios")
 
 
 class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One job. `submitter`: a host's number; -1: any. `tasks`, `mean_s`: per program run."""
+    """One job. `submitter` is a host's number, or -1 for any host.
+
+    `tasks` and `mean_s` are the number and the mean duration of the tasks in one run of `program`.
+    """
 
     program: str = "sums"
     tasks: int = 120
@@ -28,8 +31,10 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All links of the network. Chances are per datagram; streams only have delays, and share what
-    their sender's link carries.
+    """The settings of all network links.
+
+    The probabilities apply to each datagram. Streams are only delayed, and share the bandwidth of
+    their sender's link.
     """
 
     latency_s: float = 0.002
@@ -41,7 +46,7 @@ class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Disk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """All disks. Chances are of one fsync or step of the journal."""
+    """The settings of all disks. The probabilities apply to each fsync or step of the journal."""
 
     latency_s: float = 0.0005
     jitter_s: float = 0.001
@@ -51,20 +56,23 @@ class Disk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Fault(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One process of faults, of a kind in `simulations.faults`. `options` are that kind's."""
+    """A source of faults. `simulations.faults` defines each `kind` and its `options`."""
 
     kind: str
     options: dict[str, Any] = {}
 
 
 class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A world. Faults happen until `faults_s` or until all jobs are final; then all heals and
-    `settle_s` must do.
+    """The description of one simulation.
 
-    dht: the real DHT instead of a directory. followers: users that follow each job (0: one on every
-    machine). small_batches: one log entry a message, snapshots soon and in small chunks, so that
-    what a message holds doesn't hide an order. steady: nothing that befalls this world may move a
-    job to another leader.
+    Faults happen until `faults_s`, or until all jobs are final. All faults are then repaired, and
+    the jobs must become final within `settle_s`.
+
+    - `dht` makes peers find each other through the real DHT instead of a simple directory.
+    - `followers` is the number of users who follow each job's output. 0 means one on every machine.
+    - `small_batches` sends one log entry per message, and takes snapshots early and sends them in
+      small chunks. Large messages could hide bugs that depend on the order of delivery.
+    - `steady` means that no fault in this scenario may cause a job to change its leader.
     """
 
     name: str
@@ -85,13 +93,15 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def names(swarm: bool = False) -> list[str]:
-    """All scenarios, or those that swarms run."""
+    """Return the names of all scenarios. With `swarm`, return only those that have `in_swarm`
+    set.
+    """
     found = sorted(path.stem for path in FOLDER.glob("*/*.toml"))
     return [name for name in found if load(name).in_swarm] if swarm else found
 
 
 def load(name: str) -> Scenario:
-    """Raises FileNotFoundError, msgspec.ValidationError."""
+    """Return the named scenario. Raises FileNotFoundError or msgspec.ValidationError."""
     path = next(FOLDER.glob(f"*/{name}.toml"), FOLDER / f"{name}.toml")
     data = tomllib.loads(path.read_text("utf-8"))
     for fault in data.get("fault", ()):

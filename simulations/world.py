@@ -1,11 +1,12 @@
-"""A world: real peers on simulated machines, jobs, faults, followers, and what must hold of them
-all.
+"""Runs one simulation, called a world: real peers on simulated machines, with jobs and faults.
 
-One trio run on a virtual clock. First the machines start, then jobs are submitted and faults
-happen; once all jobs are final, or the time for faults is over, everything heals, every job must
-become final within the scenario's bound, and the checkers look at what is left. Rules: everything
-is drawn from generators seeded by the world's seed; whatever is wrong is a violation, told with the
-time, and a world goes on after one so that the first is not the only one seen.
+A world is one trio run on a virtual clock. First the machines start, then jobs are submitted and
+faults happen. Once all jobs are final, or the time for faults is over, all faults are repaired.
+Every job must then become final within the scenario's time limit, and the checkers inspect the
+remaining state.
+
+All random choices derive from the world's seed. Each failed check is recorded as a violation, with
+its time. The world continues after a violation, so that later ones are reported too.
 """
 
 from __future__ import annotations
@@ -38,17 +39,17 @@ from simulations.programs import serial
 from simulations.scene import Scene, SimJob
 
 RETRY_S = 1.0
-"""Before a follower that was refused asks again, perhaps elsewhere."""
+"""The pause before a follower (a user who watches a job) repeats a refused request."""
 AGREE_S = 30.0
-"""After all jobs are final: until every member says so."""
+"""The time that all members have to report a job as final, once all jobs are final."""
 READY_S = 30.0
 MEMORY = Path("/dev/shm")
-"""Homes are there where there is such a file system."""
+"""The in-memory file system that holds the peers' data folders, if it exists."""
 
 
 @dataclass
 class Report:
-    """How a run went. Counters and durations are for people."""
+    """The result of a run. The counters and durations are only informative."""
 
     scenario: str
     seed: int
@@ -61,12 +62,12 @@ class Report:
 
     @property
     def ok(self) -> bool:
-        """Nothing was wrong."""
+        """True if the run had no violation."""
         return not self.violations
 
 
 class World(Scene):
-    """One run."""
+    """One run of a scenario."""
 
     def __init__(
         self,
@@ -81,7 +82,7 @@ class World(Scene):
     # ---- the run ----
 
     async def run(self) -> None:
-        """From the first start to the last check."""
+        """Run the world, from the start of the first machine to the last check."""
         admit = memberships(random.Random(f"grid {self.seed}"))
         self.hosts = [Host(self, number, admit) for number in range(self.scenario.peers)]
         count = self.scenario.followers or len(self.hosts)
@@ -128,7 +129,7 @@ class World(Scene):
             self.violation("a peer did not become ready")
 
     async def _end(self) -> None:
-        """Stop all peers as SIGTERM does; then nothing may be left of them."""
+        """Stop all peers as SIGTERM does, and check that they leave nothing behind."""
         if not self.violations:
             await self.checks.pins()
         for host in self.hosts:
@@ -188,7 +189,7 @@ class World(Scene):
                 self.nursery.start_soon(self._follow, job, follower)
 
     async def _follow(self, job: SimJob, host: Host) -> None:
-        """A user of this machine follows the job to its end, whatever happens to the peer."""
+        """Follow the job to its end as a user of this machine, even if the peer fails meanwhile."""
         at = {"stdout": 0, "stderr": 0}
 
         def event(name: str, data: dict[str, Any], body: bytes) -> None:

@@ -1,8 +1,9 @@
-"""TPC-H with Dask's data frames, which have no SQL. Joins are ordered by hand, and small results
-are sorted in pandas.
+"""The TPC-H queries, written for Dask's data frames because Dask has no SQL.
 
-Dask reads copies of the files with floats for decimals and timestamps for dates: pandas would hold
-both as Python objects.
+The order of the joins is chosen by hand, and small results are sorted in pandas.
+
+pandas would store decimals and dates as slow Python objects. Dask therefore reads copies of the
+files in which decimals are floats and dates are timestamps.
 """
 
 from __future__ import annotations
@@ -43,14 +44,14 @@ def total(frame: Any, keys: str, columns: str = "value") -> Any:
 
 
 def ordered(frame: Any, keys: str, columns: str = "") -> Any:
-    """Compute and sort; a key that begins with "-" descends."""
+    """Compute the result and sort it. A key that begins with "-" sorts in descending order."""
     rows = (frame[columns.split()] if columns else frame).compute()
     rising = {key.lstrip("-"): key[0] != "-" for key in keys.split()}
     return rows.round({"value": 7}).sort_values([*rising], ascending=[*rising.values()])
 
 
 class Queries:
-    """A method for each query; an attribute for each table."""
+    """Has one method for each query and one attribute for each table."""
 
     def __init__(self, folder: Path, tables: Sequence[str]) -> None:
         for table in tables:

@@ -1,12 +1,14 @@
-"""What is measured: the same few functions for every engine, and the script that our side submits.
+"""The workloads that are measured on every engine (peergrid and the libraries compared with it).
 
-Two roles. As a module, an engine's process calls `MEASURES[row](engine, ...)`. As a script, `grid
-submit work.py ROW JSON` (or `python work.py ROW JSON`) does the same with the grid's own calls and
-prints one JSON object a line: {"event": "values", ...}.
+Each workload is a row of the results table. This file has two roles:
 
-Rules: the standard library alone (numpy only by name, where the row says so: its user declares it
-with `--with`); every result is checked, a wrong one fails the measurement; what is timed begins
-with the caller's call and ends with its last result.
+- As a module, it is imported by an engine's process, which calls `MEASURES[row](engine, ...)`.
+- As a script, it runs a workload on peergrid: `grid submit work.py ROW JSON` or `python work.py ROW
+  JSON`. It prints one JSON object per line, such as {"event": "values", ...}.
+
+The workloads need only the standard library, except that `array` imports numpy, which must be
+declared with `--with`. A wrong result fails the measurement. Timing starts at the caller's call and
+ends with the last result.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ from typing import Any
 WORD = re.compile(rb"[A-Za-z0-9_]+")
 Values = dict[str, Any]
 PROBE = 100
-"""Tasks by which an engine's speed is guessed before it is given as many as fit in the budget."""
+"""The number of tasks used to estimate an engine's speed, and so how many fit the time budget."""
 ROUND_TRIPS_MIN = 20
 SLOW_MAX = 10
-"""An engine that is so many times slower than the ideal gets fewer tasks, so that it takes as
-long.
+"""The longest that `efficiency` may run, as a multiple of the ideal time. A slower engine gets
+fewer tasks.
 """
 
 # ---- tasks ----
@@ -45,17 +47,17 @@ def increment(x: int) -> int:
 
 
 def increment_all(numbers: Sequence[int]) -> list[int]:
-    """A chunk of trivial tasks, for engines whose users cut by hand."""
+    """Run a chunk of trivial tasks, for engines whose users must batch tasks themselves."""
     return [increment(x) for x in numbers]
 
 
 def apply_all(function: Callable[[Any], Any], items: Sequence[Any]) -> list[Any]:
-    """The same for any function."""
+    """Apply `function` to a chunk of items, for engines whose users must batch tasks themselves."""
     return [function(item) for item in items]
 
 
 def spin(seconds: float) -> float:
-    """Keep a core busy for so long on the wall's clock."""
+    """Keep a core busy for `seconds` of wall-clock time."""
     end = time.perf_counter() + seconds
     while time.perf_counter() < end:
         pass
@@ -63,7 +65,7 @@ def spin(seconds: float) -> float:
 
 
 def spin_cpu(seconds: float) -> float:
-    """Use so much of a core: who shares it with others takes longer."""
+    """Use `seconds` of CPU time. This takes longer if the core is shared."""
     end = time.thread_time() + seconds
     while time.thread_time() < end:
         pass
@@ -71,14 +73,17 @@ def spin_cpu(seconds: float) -> float:
 
 
 def nap(seconds: float) -> tuple[int, float]:
-    """Sleep; return who did and when it began (all processes of a machine share that clock)."""
+    """Sleep, and return this process's id and the start time.
+
+    The time is from the monotonic clock, which all processes of a machine share.
+    """
     began_s = time.monotonic()
     time.sleep(seconds)
     return os.getpid(), began_s
 
 
 def nap_on_peer(seconds: float) -> tuple[str, float]:
-    """The same, where processes of different peers may have the same number."""
+    """Like `nap`, but add the peer's name, because workers on different peers may share a pid."""
     from grid import context
 
     pid, began_s = nap(seconds)
@@ -86,22 +91,22 @@ def nap_on_peer(seconds: float) -> tuple[str, float]:
 
 
 def block(number: int, size: int = 1_000_000) -> bytes:
-    """A result of 1 MB."""
+    """Return a result of `size` bytes."""
     return number.to_bytes(4, "big") * (size // 4)
 
 
 def echo(data: bytes) -> bytes:
-    """There and back."""
+    """Return the argument, so that the data is sent in both directions."""
     return data
 
 
 def checksum(array: Any) -> int:
-    """Reads all of it."""
+    """Sum the array, which forces all of it to be read."""
     return int(array.sum())
 
 
 def count_words(files: Iterable[Any]) -> Counter[bytes]:
-    """The words of some files: paths, or what `grid.files` gave."""
+    """Count the words in `files`, which are paths or objects from `grid.files`."""
     words: Counter[bytes] = Counter()
     for file in files:
         data = Path(file).read_bytes() if isinstance(file, str) else file.read_bytes()
@@ -113,42 +118,43 @@ def count_words(files: Iterable[Any]) -> Counter[bytes]:
 
 
 class Calls:
-    """What every engine can be asked for. An adapter overrides what its users would do otherwise.
+    """The interface to an engine. Each engine's subclass uses the calls that its users would use.
 
-    `submit` and `map` may raise NotImplementedError: the engine has no such call, and the row shows
-    a dash.
+    `submit` and `map` raise NotImplementedError if the engine has no such call. The results table
+    then shows a dash.
     """
 
     workers = 2
     nap: Callable[[float], tuple[Any, float]] = staticmethod(nap)
 
     def submit(self, function: Callable[..., Any], *args: Any) -> Any:
-        """Hand out one call; returns what `result` takes."""
+        """Start one call, and return a handle to pass to `result`."""
         raise NotImplementedError
 
     def result(self, handle: Any) -> Any:
-        """Wait for one."""
+        """Wait for one call, and return its result."""
         return handle.result()
 
     def gather(self, handles: Sequence[Any]) -> list[Any]:
-        """Wait for many."""
+        """Wait for several calls, and return their results."""
         return [self.result(handle) for handle in handles]
 
     def map(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
-        """Results in order, of tasks that each take a while: one task an item."""
+        """Run one task per item, and return the results in order. This suits longer tasks."""
         raise NotImplementedError
 
     def map_quick(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
-        """The same for short tasks, where the engine has a call that batches them."""
+        """Like `map`, but for short tasks. It batches them if the engine can."""
         return self.map(function, items)
 
     def map_words(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
-        """Results in any order."""
+        """Like `map`, but the results may come in any order."""
         return self.map(function, items)
 
     def map_integers(self, count: int) -> dict[str, tuple[int, Callable[[], Iterable[int]]]]:
-        """Ways to map `increment` over range(n): name → (n, what does it). A slow way takes a
-        smaller n than `count`.
+        """Return the engine's ways to map `increment` over range(n), as {name: (n, function)}.
+
+        n is `count`, except that a slow way may use a smaller number.
         """
         return {"map": (count, lambda: self.map(increment, range(count)))}
 
@@ -157,21 +163,21 @@ class Calls:
         raise NotImplementedError
 
     def checksum(self, array: Any) -> int:
-        """Send an array to a task as this engine's users should; return what the task says."""
+        """Send an array to a task in the engine's recommended way, and return the checksum."""
         return int(self.result(self.submit(checksum, array)))
 
     def kill(self, pid: int, after_s: float) -> None:
-        """Kill a worker a while from now, without waiting."""
+        """Schedule a worker to be killed in `after_s` seconds, and return at once."""
         timer = threading.Timer(after_s, os.kill, (pid, 9))
         timer.daemon = True
         timer.start()
 
     def mark(self, name: str) -> None:
-        """Tell who watches from outside where we are."""
+        """Report the current phase of the workload to the process that monitors it."""
 
 
 class GridCalls(Calls):
-    """Ours, inside the script."""
+    """The interface to peergrid, used when this file runs as a script."""
 
     nap = staticmethod(nap_on_peer)
 
@@ -201,7 +207,7 @@ class GridCalls(Calls):
 
 
 def say(**fields: Any) -> None:
-    """One line for who submitted us."""
+    """Print one line of JSON for the process that started this script."""
     print(json.dumps(fields), flush=True)
 
 
@@ -209,17 +215,17 @@ def say(**fields: Any) -> None:
 
 
 class WrongResult(Exception):
-    """An engine returned something else than the serial program."""
+    """An engine's result differs from the serial program's."""
 
 
 def check(got: Any, wanted: Any, what: str) -> None:
-    """Raises WrongResult."""
+    """Raise WrongResult unless `got` equals `wanted`."""
     if got != wanted:
         raise WrongResult(f"{what}: {got!r} instead of {wanted!r}")
 
 
 def warm(calls: Calls) -> None:
-    """Start all workers, and the function's first trip."""
+    """Run a few tasks before measuring, so that all workers have started."""
     try:
         for _ in calls.map(calls.nap, [0.02] * (8 * calls.workers)):
             pass
@@ -228,7 +234,7 @@ def warm(calls: Calls) -> None:
 
 
 def percentile(times: Sequence[float], percent: int) -> float:
-    """Inclusive; of one sample itself."""
+    """Return a percentile by the inclusive method. A single sample is returned as it is."""
     return (
         statistics.quantiles(times, n=100, method="inclusive")[percent - 1]
         if len(times) > 1
@@ -237,7 +243,7 @@ def percentile(times: Sequence[float], percent: int) -> float:
 
 
 def round_trip(calls: Calls, *, count: int, budget_s: float) -> Values:
-    """Submit one trivial task, wait for it, again and again."""
+    """Repeatedly submit one trivial task and wait for its result."""
     warm(calls)
     times: list[float] = []
 
@@ -307,7 +313,7 @@ def small_maps(calls: Calls, *, count: int, items: int) -> Values:
 
 
 def map_integers(calls: Calls, *, count: int) -> Values:
-    """Map over small integers, every way the engine's users know; the best is what counts."""
+    """Map over small integers in each way that the engine offers, and report the fastest."""
     warm(calls)
     rates: dict[str, float] = {}
     for name, (n, mapped) in calls.map_integers(count).items():
@@ -321,8 +327,9 @@ def map_integers(calls: Calls, *, count: int) -> Values:
 
 
 def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False) -> Values:
-    """Tasks that keep a core busy, all the same length: useful time over workers times elapsed
-    time.
+    """Run equally long tasks that keep a core busy.
+
+    The efficiency is their total duration, divided by (workers * elapsed time).
     """
     warm(calls)
     function = spin_cpu if cpu else spin
@@ -352,8 +359,9 @@ def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False
 
 
 def array(calls: Calls, *, megabytes: int, count: int) -> Values:
-    """Send a large array to a task, have its checksum back. Fresh contents each time; the first
-    time apart.
+    """Send a large array to a task, and get its checksum back.
+
+    Each round uses new contents. The first round is reported separately.
     """
     numpy = importlib.import_module("numpy")
     warm(calls)
@@ -377,7 +385,7 @@ def array(calls: Calls, *, megabytes: int, count: int) -> Values:
 
 
 def results(calls: Calls, *, count: int) -> Values:
-    """1 MB each, to the caller."""
+    """Measure the rate at which results of 1 MB reach the caller."""
     warm(calls)
     began = time.perf_counter()
     total = 0
@@ -391,7 +399,7 @@ def results(calls: Calls, *, count: int) -> Values:
 
 
 def batches(files: Iterable[Any], sizes: Iterable[int], batch_bytes: int) -> Iterator[list[Any]]:
-    """Neighbouring files together."""
+    """Group consecutive files into batches of about `batch_bytes`."""
     batch: list[Any] = []
     total = 0
     for file, size in zip(files, sizes, strict=True):
@@ -405,13 +413,13 @@ def batches(files: Iterable[Any], sizes: Iterable[int], batch_bytes: int) -> Ite
 
 
 def corpus_files(folder: str) -> tuple[list[str], list[int]]:
-    """Paths and sizes, in order."""
+    """Return the sorted paths of the files below `folder`, and their sizes."""
     found = sorted((entry.path, entry.stat().st_size) for entry in walk(folder))
     return [path for path, _ in found], [size for _, size in found]
 
 
 def walk(folder: str) -> Iterator[os.DirEntry[str]]:
-    """The files below."""
+    """Yield the regular files below `folder`, at any depth."""
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.is_dir(follow_symlinks=False):
@@ -421,7 +429,7 @@ def walk(folder: str) -> Iterator[os.DirEntry[str]]:
 
 
 def told(words: Counter[bytes]) -> str:
-    """What engines must agree on."""
+    """Return a summary of the word counts, which must be the same for all engines."""
     top = sorted(words.items(), key=lambda item: (-item[1], item[0]))[:10]
     return f"{words.total()} {len(words)} " + " ".join(
         f"{word.decode()}={times}" for word, times in top
@@ -429,8 +437,9 @@ def told(words: Counter[bytes]) -> str:
 
 
 def words(calls: Calls, *, corpus: str, batch_bytes: int, files: bool = False) -> Values:
-    """Count a corpus' words: the same batches for all. `files`: the job's own inputs (`--file`),
-    not paths of this machine.
+    """Count the words in a corpus. All engines get the same batches of files.
+
+    If `files` is true, read the job's input files (`--file`) instead of local paths.
     """
     warm(calls)
     began = time.perf_counter()
@@ -452,8 +461,9 @@ def words(calls: Calls, *, corpus: str, batch_bytes: int, files: bool = False) -
 
 
 def killed(calls: Calls, *, seconds: float, task_s: float) -> Values:
-    """The same job twice; in the second a worker is killed at half time. What it costs, in
-    seconds.
+    """Measure the seconds that the loss of a worker costs.
+
+    The same job runs twice, and a worker is killed halfway through the second run.
     """
     warm(calls)
     count = round(seconds * calls.workers / task_s)
@@ -478,10 +488,10 @@ def killed(calls: Calls, *, seconds: float, task_s: float) -> Values:
 def many_workers(
     calls: Calls, *, seconds: float, task_s: float, began_s: float | None = None
 ) -> Values:
-    """Sleeps on many workers, from one map, nothing warmed: how busy, and when the last worker
-    began its first task.
+    """Run one map of sleeping tasks on many workers, without a warm-up.
 
-    `began_s`: when the user pressed Enter (monotonic clock).
+    Report how busy the workers were, and when the last worker began its first task. `began_s` is
+    the monotonic time at which the user submitted the job.
     """
     count = round(seconds * calls.workers / task_s)
     mapped_s = time.monotonic()
@@ -491,7 +501,7 @@ def many_workers(
         firsts[who] = min(at_s, firsts.get(who, at_s))
         done += 1
     starts = sorted(firsts.values())
-    # where another leader ran this script again, tasks began before it did
+    # If the script was restarted after a failure, some tasks began before this run of it did.
     mapped_s = min(mapped_s, starts[0])
     elapsed_s = time.monotonic() - mapped_s
     check(done, count, "results")
@@ -508,8 +518,9 @@ def many_workers(
 
 
 def tasks(calls: Calls, *, counts: Sequence[int], repeats: int = 3) -> Values:
-    """Trivial tasks through map, more and more. A rate each, the median of a few where that is
-    quick.
+    """Map trivial tasks, and report the rate for each number of tasks in `counts`.
+
+    Below a million tasks, the rate is the median of `repeats` runs.
     """
     warm(calls)
     rates: dict[str, float] = {}
@@ -527,12 +538,12 @@ def tasks(calls: Calls, *, counts: Sequence[int], repeats: int = 3) -> Values:
 
 
 def submit_counts(calls: Calls, *, counts: Sequence[int]) -> Values:
-    """The same through submit."""
+    """Like `tasks`, but submit the tasks one by one."""
     return {"rates": {str(n): submits(calls, count=n, budget_s=60.0)["per_s"] for n in counts}}
 
 
 def payloads(calls: Calls, *, sizes: Sequence[int], total_bytes: int, count_max: int) -> Values:
-    """Arguments and results of some size, there and back: seconds a task and MB/s each way."""
+    """Send data of each size to tasks and back. Report seconds per task and MB/s each way."""
     warm(calls)
     found: Values = {}
     for size in sizes:
@@ -551,7 +562,7 @@ def payloads(calls: Calls, *, sizes: Sequence[int], total_bytes: int, count_max:
 
 
 def sent(calls: Calls, *, megabytes: int, count: int) -> Values:
-    """A blob that a task on another peer reads: put, fetched, verified, mapped."""
+    """Measure how fast data from `grid.put` reaches a task on another peer."""
     grid = importlib.import_module("grid")
     warm(calls)
     rates = []
@@ -565,7 +576,7 @@ def sent(calls: Calls, *, megabytes: int, count: int) -> Values:
 
 
 def idle(calls: Calls) -> Values:
-    """Start all workers, say who they are, and wait until we are told to end."""
+    """Start all workers, print their process ids, and sleep until this process is stopped."""
     warm(calls)
     pids = sorted(
         {
@@ -579,7 +590,7 @@ def idle(calls: Calls) -> Values:
 
 
 def first(calls: Calls) -> Values:
-    """The first result of a cold start."""
+    """Run a single task, so that the caller can time a cold start."""
     check(calls.result(calls.submit(increment, 1)), 2, "increment")
     return {}
 
@@ -594,14 +605,14 @@ MEASURES: dict[str, Callable[..., Values]] = {
 
 
 def chunks(items: Iterable[Any], size: int) -> Iterator[list[Any]]:
-    """For engines whose users cut by hand."""
+    """Split `items` into lists of `size`, for engines whose users must batch tasks themselves."""
     iterator = iter(items)
     while chunk := list(islice(iterator, size)):
         yield chunk
 
 
 def main() -> None:
-    """As a script: ROW JSON."""
+    """Run the workload that the arguments ROW and JSON (its parameters) describe."""
     row, params = sys.argv[1], json.loads(sys.argv[2])
     workers = params.pop("workers")
     try:

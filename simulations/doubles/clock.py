@@ -1,8 +1,9 @@
-"""The world's clock: stands still while anything can run, then jumps to the next deadline.
+"""The simulation's clock, which stands still while any task can run, and then jumps to the next
+deadline.
 
-What `trio.testing.MockClock(autojump_threshold=0)` does, without asking the real clock at each
-look. Rules: starts at 0; a world in which nothing is left to wait for breaks (trio would look for
-I/O for ever).
+It behaves like `trio.testing.MockClock(autojump_threshold=0)`, but never reads the real clock. It
+starts at 0. If no task can run and no deadline is left, the clock raises an error, because trio
+would otherwise wait for I/O forever.
 """
 
 from __future__ import annotations
@@ -13,13 +14,15 @@ import trio
 from trio._core._run import GLOBAL_RUN_CONTEXT
 
 IDLE_MAX = 1_000
-"""Looks at pipes, one after the other, with nothing there."""
+"""The number of consecutive polls for I/O without any deadline, after which the run counts as
+stuck.
+"""
 FOR_EVER_S = 999_999.0
-"""To trio's I/O: don't wake for a deadline, the clock jumps there."""
+"""The sleep time reported to trio. It is huge because the clock jumps to deadlines instead."""
 
 
 class WorldClock(trio.abc.Clock):
-    """One run's."""
+    """The clock of one simulation run."""
 
     def __init__(self) -> None:
         self.now_s = 0.0
@@ -43,6 +46,7 @@ class WorldClock(trio.abc.Clock):
         if deadline < math.inf:
             self.now_s, self._idle = max(self.now_s, deadline), 0
             return
-        self._idle += 1  # trio is about to look at its pipes
+        # trio is about to poll for I/O, which may still wake a task.
+        self._idle += 1
         if self._idle > IDLE_MAX:
-            raise AssertionError("nothing in this world waits for any time: it stands still")
+            raise AssertionError("the simulation is stuck: no task can run or has a deadline")

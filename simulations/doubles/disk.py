@@ -1,9 +1,10 @@
-"""A disk in memory that loses power: what was not synced survives sector by sector, in no order, or
-not at all.
+"""An in-memory disk that can simulate a power cut.
 
-Names survive in the order in which they changed, up to some point, or surely once their folder was
-synced. A failed fsync forgets what was to be written, as Linux does: it can still be read, is lost
-at the next power cut, and no later fsync tells.
+- After a power cut, each sector that was not synced may or may not have been written.
+- Changes to file names survive in order, up to a random point. They are certain to survive once
+  their folder has been synced.
+- A failed fsync discards the pending writes, as on Linux. The data can still be read, but is lost
+  at the next power cut, and no later fsync reports the loss.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ JOURNAL_POINTS: Final = (
     "journal.rewrite.renamed",
     "journal.rewrite.folder_synced",
 )
-"""Every point that a journal passes on its way to the disk."""
+"""The names of the steps in opening and writing a journal (a job's log on disk)."""
 
 SECTOR_BYTES = 512
 
 
 class Inode:
-    """A file: what is read, what is on the platter, and the writes between the two."""
+    """A file: its content as readers see it, its durable content, and the unsynced writes."""
 
     def __init__(self) -> None:
         self.seen = bytearray()
@@ -60,7 +61,8 @@ class Inode:
         for offset, data in self.writes:
             for start, part in sectors(offset, data):
                 pieces.setdefault(start // SECTOR_BYTES, []).append((start, part))
-        for writes in pieces.values():  # a sector as it was at some moment
+        # Each sector gets its pending writes in order, but perhaps only the first few.
+        for writes in pieces.values():
             for start, part in writes[
                 : len(writes) if rng.random() < chance else rng.randrange(len(writes))
             ]:
@@ -85,16 +87,19 @@ def sectors(offset: int, data: bytes) -> list[tuple[int, bytes]]:
 
 
 class MemoryDisk:
-    """free_bytes: how far files may yet grow. broken: operations that fail, with their errno. gate:
-    holds every run back.
+    """A disk in memory. Tests inject faults through these attributes:
 
-    write_bytes_max: of one call, at least a sector.
+    - `free_bytes` is the number of bytes by which files may still grow.
+    - `broken` maps each operation that must fail to its errno.
+    - `gate`, if not None, is an event that every call of `run` waits for.
+    - `write_bytes_max` limits the size of one write. It must be at least one sector.
     """
 
     def __init__(self) -> None:
         self.names: dict[Path, Inode] = {}
         self.safe_names: dict[Path, Inode] = {}
-        self.changes: list[dict[Path, Inode]] = []  # all names after each change not yet synced
+        # This list has a copy of `names` for each change that has not been synced yet.
+        self.changes: list[dict[Path, Inode]] = []
         self.fds: dict[int, Inode | Path] = {}
         self.numbers = itertools.count(3)
         self.free_bytes: float = float("inf")
@@ -140,7 +145,7 @@ class MemoryDisk:
     def pwrite(self, fd: int, data: Buffer, offset: int) -> int:
         self._do("pwrite")
         inode, part = self._file(fd), bytes(data)
-        # a short write ends with a sector, as page caches take pages
+        # A short write ends at a sector boundary, because a real page cache takes whole pages.
         if len(part) > self.write_bytes_max:
             part = part[: (offset + self.write_bytes_max) // SECTOR_BYTES * SECTOR_BYTES - offset]
         room = len(inode.seen) - offset + self.free_bytes
@@ -191,10 +196,10 @@ class MemoryDisk:
     def _changed(self) -> None:
         self.changes.append(dict(self.names))
 
-    # ---- what befalls it ----
+    # ---- faults ----
 
     def kill(self) -> None:
-        """The process dies: what it wrote stays."""
+        """Simulate the death of the process. Everything that it wrote is kept."""
         self.fds.clear()
 
     def lose_power(self, rng: random.Random) -> None:
@@ -209,7 +214,7 @@ class MemoryDisk:
         return bytes(self.names[path].seen)
 
     def put(self, path: Path, content: bytes) -> None:
-        """Someone else changes a file, lastingly."""
+        """Change a file durably, as if another process had done so."""
         inode = self.names[path]
         inode.seen, inode.platter, inode.writes = bytearray(content), bytearray(content), []
 
@@ -221,7 +226,10 @@ class MemoryDisk:
 
 @dataclass
 class Pace:
-    """How a host's disk behaves now. Chances are per fsync, times per run of the journal."""
+    """The current behaviour of a host's disk.
+
+    Probabilities apply to each fsync, and durations to each of the journal's calls of `run`.
+    """
 
     latency_s: float = 0.0005
     jitter_s: float = 0.001
@@ -231,11 +239,11 @@ class Pace:
 
 
 ROOMY_BYTES = 1 << 40
-"""Free on each disk here: full ones have tests of their own."""
+"""The free space on each simulated disk. It is ample because full disks are tested elsewhere."""
 
 
 class LifeDisk:
-    """One life of a process on its host's disk. What a dead process still does is lost."""
+    """The host's disk as one process sees it. Writes after that process's death are lost."""
 
     def __init__(
         self, disk: MemoryDisk, rng: random.Random, pace: Pace, synced: Callable[[int], None]

@@ -1,10 +1,11 @@
-"""Child processes in virtual time: the pool's interface and the children's wire protocol, without a
-process.
+"""Simulates the worker pool and its child processes in virtual time, without any real process.
 
-A child is a task of the pool's nursery that speaks `grid.ipc.wire` with its peer: every frame is
-encoded and decoded as on a socket. Rules: a frame to a child is taken in at once (real ones have a
-reader thread); what a child says is read by whoever iterates its frames; killing a child is
-immediate, its end is told as a real one's is.
+A simulated child is a trio task in the pool's nursery. It exchanges the frames (messages) of
+`grid.ipc.wire` with its peer, the daemon, and every frame is encoded and decoded as on a socket.
+
+- A child receives a frame at once, because a real child has a reader thread.
+- The peer reads a child's frames by iterating over `frames`.
+- A killed child dies immediately, and its exit is reported like that of a real process.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.pool import with_root
 
 START_S = (0.003, 0.03)
-"""A fork, and a fork on a busy machine."""
+"""The time to fork a process on an idle machine and on a busy one."""
 
 Main = Callable[["SimChild", wire.Setup], Awaitable[int]]
 
 
 class Died(Exception):
-    """The process ends here, with this status."""
+    """Raised to end the simulated process with this exit status."""
 
     def __init__(self, status: int) -> None:
         super().__init__(status)
@@ -40,9 +41,9 @@ class Died(Exception):
 
 
 class SimChild:
-    """One child, as its peer sees it (see `Child`) and as its own code does.
+    """One child process, with both the peer's interface to it (see `Child`) and its own side.
 
-    That is why it has so many attributes: both ends of each pipe are here.
+    The class has many attributes because it holds both ends of each pipe.
     """
 
     def __init__(self, role: str, rng: random.Random, slowness: Callable[[], float]) -> None:
@@ -86,14 +87,17 @@ class SimChild:
             self.inbox(
                 wire.to_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body
             )
-        except Exception as error:  # callers take any error for a child that is gone
+        # Report the error separately, because callers would mistake it for the child's exit.
+        except Exception as error:
             self.broken(error)
 
     def _early(self, message: Any, body: bytes) -> None:
         self._waiting.append((message, body))
 
     def take_in(self, inbox: Callable[[Any, bytes], None]) -> None:
-        """From now on frames go there; first those that came before."""
+        """Pass all frames for the child to `inbox`, starting with those that are already
+        waiting.
+        """
         self.inbox = inbox
         waiting, self._waiting = self._waiting, []
         for message, body in waiting:
@@ -126,11 +130,11 @@ class SimChild:
         return self.task[:2]
 
     def rss_bytes(self) -> int:
-        """Nothing to speak of."""
+        """Return 0, because a simulated child uses no memory."""
         return 0
 
     def limit_memory(self, size: int) -> None:
-        """See `Child.limit_memory`: nothing here takes any."""
+        """Do nothing, because a simulated child uses no memory."""
 
     def kill(self, reason: str = "killed") -> None:
         """See `Child.kill`."""
@@ -139,11 +143,11 @@ class SimChild:
             self.die(-9)
 
     def pause(self) -> None:
-        """SIGSTOP."""
+        """Stop the child, as SIGSTOP does."""
         self.paused = True
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Continue the child, as SIGCONT does."""
         self.paused = False
         self._resumed.set()
         self._resumed = trio.Event()
@@ -156,7 +160,7 @@ class SimChild:
     # ---- its own side ----
 
     def say(self, message: wire.FromChild, body: bytes = b"") -> None:
-        """A frame to the peer."""
+        """Send a frame to the peer."""
         if not self.exited.is_set():
             self._said.append(
                 (wire.from_child_decoder.decode(frames.encode(message)[frames.PREFIX.size :]), body)
@@ -164,26 +168,27 @@ class SimChild:
             self._news.set()
 
     def write(self, fd: int, data: bytes) -> None:
-        """Write to its stdout (1) or stderr (2), the pipe the peer gave it."""
+        """Write to the child's stdout (1) or stderr (2), which are pipes from the peer."""
         pipe = self.stdout if fd == 1 else self.stderr
         if pipe >= 0 and not self.exited.is_set():
             try:
                 assert os.write(pipe, data) == len(data)
-            except BrokenPipeError:  # its peer reads no more: SIGPIPE, or Python's way to say so
+            # The peer has closed the pipe, which would end a real process too.
+            except BrokenPipeError:
                 self.die(1)
 
     async def work(self, seconds: float) -> None:
-        """Use time."""
+        """Spend `seconds` of virtual time, scaled by the machine's slowness."""
         await trio.sleep(seconds * self.slowness())
         await self.gate()
 
     async def gate(self) -> None:
-        """Go on only while not stopped."""
+        """Wait while the child is paused."""
         while self.paused:
             await self._resumed.wait()
 
     def die(self, status: int) -> None:
-        """The process ends now."""
+        """End the simulated process with this exit status."""
         if self.exited.is_set():
             return
         self.status = status
@@ -196,7 +201,7 @@ class SimChild:
         self._scope.cancel()
 
     async def run(self, main: Main, setup: wire.Setup) -> None:
-        """The process."""
+        """Run the simulated process until it ends."""
         status = -9
         try:
             with self._scope:
@@ -260,7 +265,7 @@ class SimProcesses:
     async def _run(self, child: SimChild, setup: wire.Setup) -> None:
         try:
             await child.run(self._pool.mains[child.role], setup)
-        # it was given what it can't read: a process would end with a traceback
+        # A real process would end with a traceback, for example on input that it can't read.
         except Exception as error:
             self._pool.broken(error)
         finally:
@@ -276,8 +281,11 @@ class SimProcesses:
 
 
 class SimPool:
-    """The interface of `grid.worker.processes.pool.WorkerPool`. `mains`: what a process of each
-    role runs; `broken`: told of what a child can't make sense of."""
+    """A simulated `grid.worker.processes.pool.WorkerPool`.
+
+    `mains` has the main function for each role of process. `broken` is called with the error when a
+    child can't handle a frame.
+    """
 
     def __init__(
         self,
@@ -328,10 +336,10 @@ class SimPool:
         return job
 
     def children(self) -> list[SimChild]:
-        """All that live."""
+        """Return all children that are alive."""
         return [child for job in self._jobs for child in job.children]
 
     def forget(self, job: SimProcesses) -> None:
-        """The job has closed."""
+        """Forget the processes of a job that has closed."""
         if job in self._jobs:
             self._jobs.remove(job)

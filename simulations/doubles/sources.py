@@ -1,10 +1,11 @@
-"""The process's own sources of time, chance and threads, replaced while a world runs.
+"""Replaces the process's sources of time, randomness and threads while a simulation runs.
 
-Product code asks the standard library for the time, for entropy and for helper threads. Here these
-are a simulated host's: which one is told by a context variable, which trio hands from each task to
-those it starts. So every peer has a wall clock, a clock that counts suspension and entropy of its
-own, and one seed replays one run. Rules: nothing real leaks in while `installed` is active; all is
-put back afterwards.
+The product's code gets the time, entropy and helper threads from the standard library. The
+replacements use the values of a simulated host instead. The context variable `here` names that
+host, and trio passes it from each task to the tasks that it starts.
+
+Every peer thus has its own wall clock, boot clock and entropy, and the same seed always gives the
+same run. No real source is used while `installed` is active, and all are restored afterwards.
 """
 
 from __future__ import annotations
@@ -28,26 +29,26 @@ from grid.scheduler.output import output_files, output_search
 from simulations.doubles.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
-"""Unix time when a world begins."""
+"""The Unix time at which every simulation begins."""
 
 
 class Sources(Protocol):
-    """What one host offers."""
+    """The clocks and the random number generator of one simulated host."""
 
     rng: random.Random
 
     def wall_s(self) -> float:
-        """Unix time as this host has it."""
+        """Return the Unix time on this host's clock."""
 
     def boot_s(self) -> float:
-        """Monotonic, counts suspension."""
+        """Return a monotonic time that keeps running while the host is suspended."""
 
     def fsynced(self, fd: int) -> None:
-        """A file of its own was synced."""
+        """Record that one of this host's files was synced."""
 
 
 here: ContextVar[Sources | None] = ContextVar("here", default=None)
-"""The host whose task runs."""
+"""The host to which the running task belongs."""
 
 
 def _now_s() -> float:
@@ -58,13 +59,13 @@ def _now_s() -> float:
 
 
 def wall_s() -> float:
-    """Unix time where the running task is."""
+    """Return the Unix time on the running task's host."""
     host = here.get()
     return EPOCH_S + _now_s() if host is None else host.wall_s()
 
 
 def boot_s() -> float:
-    """CLOCK_BOOTTIME where the running task is."""
+    """Return CLOCK_BOOTTIME on the running task's host."""
     host = here.get()
     return _now_s() if host is None else host.boot_s()
 
@@ -88,7 +89,10 @@ def _left_in(
 
 @contextlib.contextmanager
 def installed(seed: int, freezes: bool = True) -> Iterator[None]:
-    """Replace them all. `seed` decides trio's scheduling. freezes: `Freezer` works."""
+    """Replace all sources for the duration of the block.
+
+    `seed` also decides trio's scheduling. `freezes` must be true for `Freezer` to work.
+    """
     world = random.Random(f"world {seed}")
     real_gettime = time.clock_gettime
 
@@ -115,13 +119,15 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         (os, "urandom", randbytes),
         (random, "_urandom", randbytes),
         (os, "fsync", _fsync),
-        (output_files, "left_in", _left_in),  # files are real, and so is the time that they have
+        # The files are real, so their modification times would differ between runs. Use 0 instead.
+        (output_files, "left_in", _left_in),
         (changes, "explicit_mtime_ns", lambda *_: 0),
         (trio.to_thread, "run_sync", _inline),
         (trio_path, "run_sync", _inline),
         (trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
         (trio_run, "_r", random.Random(f"scheduler {seed}")),
-        (trio._core, "MockClock", WorldClock),  # trio jumps no other kind
+        # trio advances a clock automatically only if it is an instance of `MockClock`.
+        (trio._core, "MockClock", WorldClock),
         *([(trio_run.Runner, "reschedule", _reschedule)] if freezes else []),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
@@ -148,15 +154,15 @@ class Freezer:
         self._held: list[tuple[Any, Any]] = []
 
     def freeze(self) -> None:
-        """From now on no task of the host takes a step."""
+        """Stop running the host's tasks."""
         self.frozen = True
 
     def hold(self, task: Any, next_send: Any) -> None:
-        """A task was to run."""
+        """Remember a task that became runnable while the host was frozen."""
         self._held.append((task, next_send))
 
     def thaw(self) -> None:
-        """They all go on."""
+        """Let the host's tasks run again."""
         self.frozen = False
         held, self._held = self._held, []
         for task, next_send in held:

@@ -1,9 +1,9 @@
-"""Values of any message's type that no honest peer would send: each field is well-formed, hardly
-anything fits together.
+"""Generates messages that no honest peer would send. Each field is well formed, but the fields
+rarely fit together.
 
-Bytes and numbers are mostly those that mean something in the world (jobs, peers, blobs, epochs), so
-that many messages get past the first check; what is signed is signed, by the member that sends it.
-New messages and fields need nothing here.
+Most bytes and numbers are taken from the running simulation, such as the ids of jobs and peers, so
+that many messages get past the first check. Signed parts carry a valid signature of the sender.
+Values are generated from their types, so new messages and fields need no change here.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ _type_info = cache(inspect.type_info)
 
 
 class Nonsense:
-    """Makes values for one sender."""
+    """Generates values for one sender."""
 
     def __init__(
         self,
@@ -83,8 +83,11 @@ class Nonsense:
         structs: Sequence[Any] = (),
         named: Mapping[str, Sequence[Any]] = MappingProxyType({}),
     ) -> None:
-        """known: bytes that mean something. structs: whole values that do, mostly used for fields
-        of their types. named: what fields of these names mostly hold, where it is of their type.
+        """The arguments supply meaningful values from the simulation.
+
+        `known` has byte strings. `structs` has whole values, which are preferred for fields of
+        their types. `named` has the values that are preferred for fields of a given name, if the
+        type matches.
         """
         self._rng = rng
         self._identity = identity
@@ -93,7 +96,7 @@ class Nonsense:
         self._named = named
 
     def message(self, kind: Any = AnyMessage) -> Any:
-        """One message of this type, or union of types."""
+        """Return one message of this type, or of one type in this union."""
         return self._of(_type_info(kind))
 
     def _of(self, type_: Any) -> Any:
@@ -175,7 +178,7 @@ class Nonsense:
     # ---- honest values with a fault ----
 
     def twist(self, value: Any) -> Any:
-        """Return the value with one thing changed in it, however deep, and signed anew."""
+        """Return the value with one part changed, at any depth, and with its signatures renewed."""
         if isinstance(value, Signed):
             for kind, domain in SIGNED.items():
                 with contextlib.suppress(codec.CodecError):

@@ -1,8 +1,7 @@
-"""A deliberately naive peer in a thread: speaks wire.py over a socketpair and runs every task
-itself, in order.
+"""A deliberately naive peer (the grid's daemon) that runs in a thread.
 
-It knows nothing of bundles, leases or other peers, so what it computes is what a real one must
-compute.
+It speaks the protocol of wire.py over a socket pair, and runs every task itself, in order. It does
+no scheduling and knows no other peers, so its results are the reference for a real peer.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ class FakePeer:
         for path in (self.spool, self.blobs):
             path.mkdir(parents=True, exist_ok=True)
         self.results_each = 1000
-        """Tasks answered in one Result."""
+        """The number of tasks whose results are sent in one `Result` message."""
         self.window_bytes = 1 << 20
         self.results_as_files = False
         self.script_folder = str(folder)
@@ -50,7 +49,7 @@ class FakePeer:
         self.received: list[Any] = []
         self.pages: list[wire.Page] = []
         self.segments: list[tuple[int, int, bytes]] = []
-        """(stage, tasks, bytes) of each, as it came."""
+        """The (stage, tasks, bytes) of each segment of arguments, in order of arrival."""
         self.cancelled: dict[int, set[int] | None] = {}
         self.frames = threading.Condition()
         self.release = threading.Event()
@@ -76,7 +75,7 @@ class FakePeer:
         self._channel.send(message, *body)
 
     def wait_for(self, predicate: Any, timeout_s: float = PATIENCE_S) -> None:
-        """Wait until `predicate()` holds, looking after each frame."""
+        """Wait until `predicate()` is true. It is checked after each frame."""
         with self.frames:
             assert self.frames.wait_for(predicate, timeout_s), (
                 f"never came true; received {self.received[-20:]}"
@@ -241,8 +240,9 @@ class FakePeer:
 def driving(
     folder: Path, on_other: Callable[[Any, Any], None] | None = None, **setup: Any
 ) -> Iterator[FakePeer]:
-    """A fake peer, and this process as its driver. `on_other` gets the frames that are not for a
-    session.
+    """Start a fake peer, with this process as its driver (the process that runs the script).
+
+    `on_other` gets the frames that are not meant for a session.
     """
     peer = FakePeer(folder, **setup)
     session = current.attach(peer.child, peer.setup, on_other)

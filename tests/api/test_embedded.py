@@ -1,4 +1,4 @@
-"""`python job.py`: real scripts on the embedded grid, and what `import grid` costs."""
+"""Tests real scripts on the private grid of `python job.py`, and the cost of `import grid`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def run(
 
 
 def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Path) -> None:
-    """Some of torch's crash the process then."""
+    """Pickling some of torch's globals would crash the process."""
     for name in ("library", "own"):
         (tmp_path / f"{name}.py").write_text(
             "class Thing:\n    def __reduce__(self): print(__name__)\nthing = Thing()"
@@ -46,7 +46,7 @@ def test_globals_of_a_package_installed_with_target_are_not_pickled(tmp_path: Pa
 
 
 def test_tasks_log_to_a_handler_whose_stream_is_a_property(tmp_path: Path) -> None:
-    """`import torch` adds one."""
+    """`import torch` adds such a handler."""
     script = """
         import logging, grid
         logging.root.addHandler(logging.lastResort)
@@ -387,7 +387,7 @@ def test_internal_error_ends_the_script_with_a_message(tmp_path: Path, ending: s
 
 @pytest.mark.real
 def test_executors_and_callbacks_work_where_python_starts_no_more_threads(tmp_path: Path) -> None:
-    """Python 3.12 starts none in exit handlers."""
+    """Python 3.12 refuses to start threads in exit handlers."""
     script = """
         import concurrent.futures, grid
         from unittest import mock

@@ -1,4 +1,4 @@
-"""Text that UTF-8 has no form of, in every place of a message."""
+"""Tests that text which UTF-8 can't encode is allowed in every part of a message."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_odd_text_arrives_wherever_it_stands(odd: str) -> None:
 
 
 def test_what_is_signed_has_one_encoding() -> None:
-    """Whatever order a table came in; and ordinary text costs nothing."""
+    """The encoding doesn't depend on a dict's order, and ordinary text has no overhead."""
     one, other = {"b": 1, ODD[0]: 2, "a": 3}, {"a": 3, "b": 1, ODD[0]: 2}
     assert codec.encode(one) == codec.encode(other)
     assert codec.encode(Whole("plain", Other(1))) == msgspec.msgpack.encode(

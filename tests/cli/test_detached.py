@@ -1,5 +1,6 @@
-"""What is said around a job that outlives the command: durable or not, and when this machine's peer
-goes away for good.
+"""Tests the messages about a job that outlives the command that submitted it.
+
+They say whether the job is durable, and what happens when this machine's peer stops for good.
 """
 
 from __future__ import annotations

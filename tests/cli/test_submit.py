@@ -1,4 +1,4 @@
-"""`grid submit`: what goes where, what leaving means, throwaway grids."""
+"""Tests `grid submit`: its output and files, leaving a running job, and temporary grids."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ JOB = "00" + "e" * 62
 
 
 def eventually(check: Callable[[], bool], timeout_s: float = PATIENCE_S) -> None:
-    """Poll until it is so; processes of their own can't be waited for otherwise."""
+    """Poll until the condition holds. There is no other way to wait for independent processes."""
     deadline = time.monotonic() + timeout_s
     while not check():
         assert time.monotonic() < deadline, "did not come to pass"
@@ -32,7 +32,7 @@ def read_line(process: subprocess.Popen[str], stream: str = "stderr") -> str:
 
 
 def processes_of(folder: Path) -> list[str]:
-    """Command lines that name a folder."""
+    """Return the command lines of the processes that mention this folder."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():

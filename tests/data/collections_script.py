@@ -1,5 +1,6 @@
-"""A user's script: Dask's collections and joblib's calls on the grid equal those of one process.
-Prints "all equal".
+"""A user's script that runs Dask's collections and joblib's calls on the grid.
+
+It prints "all equal" if the results match those computed in a single process.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The cores: codec, identity, membership, invites, records, tokens, trust."""
+"""Tests `dht.core`: the codec, identities, membership, invites, records, tokens and trust."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real sockets on loopback."""
+"""Tests the DHT with real sockets on the loopback interface."""
 
 from __future__ import annotations
 
@@ -66,8 +66,8 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
 @pytest.mark.long
 @pytest.mark.real
 async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
-    """As by SIGSTOP or a long garbage collection: all its waits end late, with the answers already
-    there.
+    """After SIGSTOP or a long garbage collection, all of a process's timeouts have expired,
+    although the answers have already arrived.
     """
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)

@@ -1,5 +1,7 @@
-"""A leader and its helpers in one process: real runners, leaders, remotes and signatures; fake
-workers, post and blobs.
+"""A job's leader and its helpers (the other peers that run its tasks), all in one process.
+
+The task runners, the scheduling and the signatures are real. The workers, the delivery of messages
+and the blobs are fake.
 """
 
 from __future__ import annotations
@@ -51,9 +53,7 @@ class Helper:
 
 
 class Team:
-    """The leader's peer and its helpers. Messages wait in each one's post until a test hands them
-    over.
-    """
+    """The leader's peer and its helpers. Messages stay queued until a test delivers them."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Team:
         )
 
     async def steal(self, helper: Helper, victim: Helper | None = None, slots: int = 1) -> Message:
-        """One question and its answer; what it brought is the helper's then."""
+        """Let a helper ask for tasks once, and give it the tasks in the answer."""
         question = helper.remote.ask(slots)
         answer = await (
             self.helpers.steal(helper.id, question)
@@ -115,7 +115,7 @@ class Team:
         return answer
 
     async def deliver(self) -> None:
-        """Hand over everything that was posted, until nothing is."""
+        """Deliver queued messages until none is left."""
         peers = {helper.id: helper for helper in self.thieves}
         while self.outgoing.sent or any(helper.outgoing.sent for helper in self.thieves):
             sent, self.outgoing.sent = self.outgoing.sent, []

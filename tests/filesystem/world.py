@@ -39,7 +39,7 @@ class QuickDisk(RealDisk):
 
 
 class Host:
-    """A peer, and its own mesh. It reaches those that run and have the same `side`."""
+    """A peer that also acts as its own network. It reaches running hosts with the same `side`."""
 
     def __init__(self, world: World, quota_bytes: int) -> None:
         self.world, self.quota_bytes = world, quota_bytes
@@ -175,7 +175,7 @@ class World:
         return [await host.start() for host in hosts]
 
     async def heal(self) -> None:
-        """Mend the network, and wait until there is one confirmed history."""
+        """Repair the network, and wait until there is one confirmed history of the catalogue."""
         running = [host for host in self.hosts.values() if host.running]
         for host in running:
             host.side = 0

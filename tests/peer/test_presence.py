@@ -1,4 +1,4 @@
-"""What people are told when machines go away and jobs move."""
+"""Tests the notices that users get when machines become unreachable and jobs change leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ME, LAP, OLD, NEW = (PeerId(letter * 20) for letter in (b"d", b"l", b"o", b"n"))
 
 
 class World:
-    """What the peer can see: machines that answer, and who leads the one job."""
+    """The peer's view of the grid: the machines that answer, and the leader of the only job."""
 
     def __init__(self) -> None:
         self.told: list[str] = []
@@ -57,7 +57,7 @@ class World:
         ]
 
     async def look(self) -> list[str]:
-        """What is news at the next look."""
+        """Check the grid again, and return the new notices."""
         self.told.clear()
         await trio.sleep(LOOK_S)
         return list(self.told)

@@ -1,4 +1,4 @@
-"""The files that a job leaves become blobs, and a job that leaves too much is told so."""
+"""Tests that a job's output files are stored as blobs, and that too much output is an error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rules of `--verify`: who is checked, believed, quarantined, and who is not."""
+"""Tests the rules by which `--verify` checks, trusts and quarantines peers."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ SEEN: list[int] = []
 
 
 class Panel:
-    """A validator, and peers that run at once what it asks for. Each is its own owner."""
+    """A validator, and peers that run its requests at once. Each peer has a different owner."""
 
     def __init__(
         self,

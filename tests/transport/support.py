@@ -1,4 +1,4 @@
-"""A small grid for transport tests: members, a world of either kind, a handler that remembers."""
+"""Support for the transport's tests: members, a real or simulated network, and a recorder."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def identity(number: int) -> Identity:
 
 
 class Grid:
-    """Members by number; their keys, hence ids, are the same in each run."""
+    """Numbered members, whose keys and ids are the same in each run."""
 
     def __init__(self, root: int = 1000, now_s: float = NOW_S) -> None:
         self.now_s = now_s
@@ -63,8 +63,9 @@ class World:
 
 
 class Recorder:
-    """A MeshHandler that remembers everything; what it does with requests, blobs and joiners can be
-    replaced.
+    """A MeshHandler that records all calls.
+
+    Tests can replace its handling of requests, blobs and joining machines.
     """
 
     def __init__(self) -> None:
@@ -133,8 +134,10 @@ class Recorder:
 
 
 class Peer:
-    """One mesh with its recorder. `await peer.start(nursery)` runs it; `peer.stop()` ends it
-    without a word.
+    """One mesh with its recorder.
+
+    `await peer.start(nursery)` runs the mesh, and `peer.stop()` ends it without notifying other
+    peers.
     """
 
     def __init__(self, world: World, membership: Membership, name: str, **options: Any) -> None:

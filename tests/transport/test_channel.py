@@ -1,4 +1,4 @@
-"""Handshake and records: what passes, and how everything else is refused."""
+"""Tests which handshakes and encrypted records are accepted, and how the others are refused."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def caught(call: Callable[[], Any]) -> Any:
 async def meet(
     one: Credentials, two: Credentials, verdict: Verdict | None = None, **options: Any
 ) -> Outcome:
-    """Both ends' result: a channel, or the error that ended their handshake."""
+    """Run a handshake, and return each end's channel or error."""
     near, far = trio.testing.memory_stream_pair()
     ends: dict[str, Any] = {}
 
@@ -132,7 +132,9 @@ async def test_responder_expired(grid: Grid) -> None:
 
 
 async def test_dialler_shows_nothing_to_a_stranger(clock: Any, world: World, grid: Grid) -> None:
-    """Up to the responder's proof the dialler has sent its preamble and a bare ephemeral key."""
+    """Until the responder proves its identity, the dialler sends only its preamble and an ephemeral
+    key.
+    """
     stranger = Grid(root=2000).credentials(2)
     async with connection(world) as (near, far), trio.open_nursery() as nursery:
         received = bytearray()
@@ -185,7 +187,7 @@ async def test_someone_elses_certificate(grid: Grid) -> None:
 
 
 async def test_key_not_held(grid: Grid) -> None:
-    """A member's public hello, replayed by one who lacks its keys, is worth nothing."""
+    """Replaying a member's public hello is useless without that member's keys."""
     thief = grid.credentials(2)
     victim = grid.credentials(3)
     thief.signature = victim.signature

@@ -1,4 +1,4 @@
-"""Peers that connect, talk and lose each other."""
+"""Tests how peers connect, exchange messages and lose their connections."""
 
 from __future__ import annotations
 
@@ -356,8 +356,8 @@ async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, g
 async def test_slow_handler_is_not_death(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
-    """Silence counts only while we listen: a handler may take longer than DEAD_S with a full
-    inbox.
+    """Silence counts only while a peer is reading. A handler may therefore take longer than DEAD_S
+    while the incoming queue is full.
     """
     async with peers(memory_world, grid, 2) as (one, two):
 
@@ -504,9 +504,7 @@ async def test_revoked_member_is_dropped_at_once(clock: Any, world: World, grid:
 
 
 async def test_stranger_is_refused(clock: Any, world: World, grid: Grid) -> None:
-    """A key of no member that knows the grid's id gets through the handshake's cryptography and no
-    further.
-    """
+    """A non-member that knows the grid's id completes the key exchange, and is then refused."""
     async with peers(world, grid, 1) as (one,):
         stranger = grid.credentials(9, chain=lambda: (), check=lambda chain: chain[-1])
         stream = await world.network("stranger").open_stream(one.address)

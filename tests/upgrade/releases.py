@@ -1,4 +1,4 @@
-"""Earlier releases, built from this repository's history and the means to run them."""
+"""Builds earlier releases from this repository's history, and runs them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.e2e.grids import Command, Grid, Peer
 from tests.program import ROOT, shell
 
 FIRST = "19180a6"
-"""The first release. Its homes must open, but it need not talk to later peers."""
+"""The first release. Its data folders must open, but its peers need not talk to later ones."""
 SECOND = "871222d"
 """The oldest release that must work in one grid with today's code."""
 

@@ -1,4 +1,4 @@
-"""A process that can't start after the package was replaced says so."""
+"""Tests the error for a process that can't start because the installed package was replaced."""
 
 import sys
 

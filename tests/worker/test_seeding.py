@@ -1,4 +1,4 @@
-"""Seeds of tasks."""
+"""Tests the random seeds that tasks get."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests import PATIENCE_S
 
 
 def test_seeds_are_what_they_were() -> None:
-    """Another value would change the results of people's jobs."""
+    """The seeds must never change, because that would change the results of users' jobs."""
     assert stage_seed(7, 0) == 11503480967311697123
     assert task_seed(stage_seed(7, 0), 0) == 18347745078051501702
 

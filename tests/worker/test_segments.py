@@ -1,4 +1,4 @@
-"""The segment table against a plain list."""
+"""Compares the table of segments (batches of task arguments) with a plain list."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_removal_in_order_of_many() -> None:
 
 
 def test_emptied_table_takes_segments_before_its_former_ones() -> None:
-    """A thief's ranges come in any order."""
+    """A peer that takes tasks from other peers may receive their ranges in any order."""
     made = table((50, 60))
     made.remove(50)
     made.add(Segment(10, 5, 1))

@@ -1,5 +1,6 @@
-"""Ours, embedded: `python job.py`, a grid of this machine alone, started by the script and gone
-with it.
+"""Measures peergrid under plain `python job.py`.
+
+The script then starts a private grid of this one machine, which ends when the script ends.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from benchmarks.rivals.engines.scripted import Scripted
 
 
 class Embedded(Scripted):
-    """Nothing is durable here: the script's end is the grid's."""
+    """The engine for a private grid. It stores nothing durably, since it ends with the script."""
 
     name = "embedded"
     rows: ClassVar[frozenset[str]] = CALLS | SHAPES | BYTES | {"words", "cold", "killed", "tasks"}
@@ -27,10 +28,10 @@ class Embedded(Scripted):
         os.kill(pid, signal.SIGKILL)
 
     def grid_cold(self) -> work.Values:
-        """From the start of Python to the first result."""
+        """Measure the time from the start of Python to the first result."""
         command, env = self.cold()
         return {"s": timed_line(command, "first", env, self.folder.name)}
 
     def grid_words(self, **params: Any) -> work.Values:
-        """`grid.files` reads in place here."""
+        """Count words through `grid.files`, which reads the files in place on a private grid."""
         return self.script("words", {**params, "files": True})

@@ -1,4 +1,4 @@
-"""The serial Python program: what one core does without any engine."""
+"""The baseline: a serial Python program on one core, without any parallel engine."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from benchmarks.rivals.engines.base import Engine
 
 
 class Serial(Engine):
-    """A plain loop."""
+    """Runs the calls in a plain loop."""
 
     name = "serial"
     rows: ClassVar[frozenset[str]] = frozenset({"words"})

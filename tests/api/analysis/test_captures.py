@@ -1,4 +1,4 @@
-"""Whether what a function takes with it is what it was."""
+"""Tests the detection of changes to the objects that a function uses (its captures)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from grid.api.analysis.captures import Captures
 
 @pytest.fixture
 def script(monkeypatch: pytest.MonkeyPatch) -> types.ModuleType:
-    """A script's `__main__`."""
+    """Provide a module that stands in for a script's `__main__`."""
     import sys
 
     module = types.ModuleType("__main__")

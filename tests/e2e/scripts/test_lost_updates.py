@@ -1,5 +1,6 @@
-"""Tasks that change the script's own data: an error where the script looks at it later, and none
-where nobody does.
+"""Tests tasks that modify their copy of the script's data, so that the change is lost.
+
+That must be an error if the script reads the data later, and no error otherwise.
 """
 
 from __future__ import annotations

@@ -1,6 +1,4 @@
-"""What can't be submitted, how scripts end, and what a script gets from its command line and leaves
-behind.
-"""
+"""Tests scripts that can't be submitted, how scripts end, and their arguments and output."""
 
 from __future__ import annotations
 
@@ -15,7 +13,7 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def peer(one: Peer) -> Peer:
-    """What is tried here does not depend on other peers."""
+    """Provide a single peer, because these tests don't depend on other peers."""
     return one
 
 
@@ -23,7 +21,7 @@ def peer(one: Peer) -> Peer:
 
 
 def refused(peer: Peer, *words: str) -> str:
-    """Submit something that can't run; returns its one line of error. Nothing was sent."""
+    """Submit something that can't run, check that nothing was sent, and return the error line."""
     before = len(peer("jobs", "--json").json["jobs"])
     done = peer("submit", *words)
     assert done.status == 2, done

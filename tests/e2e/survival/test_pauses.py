@@ -1,5 +1,6 @@
-"""Peers that are there and yet not: stopped and woken, or cut off in one direction. One leader's
-word counts, one outcome stands.
+"""Tests peers that are alive but unreachable: paused and resumed, or cut off in one direction.
+
+Only one leader's decisions may count, and the job must have a single outcome.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ COUNT = 120
 
 
 def go_on_without(job: Watched) -> Peer:
-    """Wait until another leads and work goes on; returns who."""
+    """Wait until another peer leads the job and work continues. Return the new leader."""
     successor = job.leader()
     job.goes_on()
     return successor
@@ -38,14 +39,14 @@ def agree(
     job: Watched,
     peer: Peer,
 ) -> None:
-    """The one that was away has the outcome that all others have, and showed nothing else."""
+    """Check that the returning peer has the others' outcome, and showed no other output."""
     shown = job.ends(printed(COUNT), COUNT)
     until(lambda: same(peer, shown), "the one that was away has the same outcome")
     assert job.stdout(peer) == printed(COUNT)
 
 
 def test_leader_stops_and_wakes(grid: Grid) -> None:
-    """Of two jobs that it led one is over when it wakes, the other is led by somebody else."""
+    """A paused peer led two jobs. When it resumes, one has ended and the other has a new leader."""
     peers = grow(grid, 3)
     long, short = (submit(peers[0], peers, steady(COUNT)) for _ in range(2))
     for job in (long, short):
@@ -68,7 +69,7 @@ def test_leader_stops_and_wakes(grid: Grid) -> None:
 
 
 def alive(peer: Peer) -> set[str]:
-    """Whom this peer lists as alive."""
+    """Return the machines that this peer lists as alive."""
     return {
         row["id"]
         for row in (ask(peer, "status") or {"peers": []})["peers"]
@@ -113,8 +114,8 @@ print("led by", grid.context().peer)
 
 
 def test_both_sides_of_a_cut_finish(cables: Cables, tmp_path: Path) -> None:
-    """Each has shown its output, as the cut lasted longer than the job waits: then the majority's
-    counts, everywhere.
+    """The split outlasts the job's wait, so both sides show output. Afterwards, the majority's
+    outcome counts on every peer.
     """
     with Grid(tmp_path) as grid:
         peers = [cables.plug(grid.home(), 0)]

@@ -1,7 +1,7 @@
-"""A script that goes from result to result, whose tasks give something else each time: what it
-showed stays, whoever dies.
+"""Tests a script in which each task depends on the previous result, and results are not repeatable.
 
-Nothing that follows from a result may be on record without that result.
+Output that was shown must stay valid whichever peer dies. The job's log must therefore never record
+a consequence of a result without the result itself.
 """
 
 from __future__ import annotations
@@ -56,5 +56,5 @@ def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(tmp_path: Path
 
 
 def lines(job: Watched) -> int:
-    """Shown by now."""
+    """Return the number of lines that have been shown so far."""
     return job.stdout().count("\n")

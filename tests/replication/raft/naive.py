@@ -1,9 +1,11 @@
-"""A deliberately naive twin: figure 2 of the paper, written down as it stands, and nothing else.
+"""A deliberately naive reference implementation of figure 2 of the Raft paper.
 
-It sends nothing and decides nothing: it is shown what one member of a simulated group is shown
-(messages, proposals, the moment it stands or gives up), and must come to the same term, vote, log,
-commit index and answers. One entry is compared at a time, the commit index is found by trying each
-index, logs are copied whole. A fixed group, no snapshots.
+It sends nothing and has no timers. It gets the same inputs as one member of a simulated group:
+messages, proposals, and the moments at which that member starts an election or steps down. It must
+then reach the same term, vote, log, commit index and answers.
+
+It compares one entry at a time, finds the commit index by trying each index, and copies logs whole.
+It supports neither membership changes nor snapshots.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from grid.replication.raft.messages import (
 
 
 class Naive:
-    """The state of figure 2. log[0] stands for entry 1, the founding."""
+    """The state in figure 2. log[0] is entry 1, which founds the group."""
 
     def __init__(self, me: NodeId, voters: tuple[NodeId, ...], election_s: float) -> None:
         self.me, self.voters, self.election_s = me, voters, election_s
@@ -67,8 +69,8 @@ class Naive:
     # ---- messages ----
 
     def receive(self, sender: NodeId, message: RaftMessage, now_s: float) -> RaftMessage | None:
-        """The answer that counts: to RequestVote and AppendEntries; its hint and its clock
-        don't.
+        """Return the expected answer to a RequestVote or AppendEntries, without hint or
+        timestamp.
         """
         if isinstance(message, RequestVote) and message.pre:
             if message.term < self.term:

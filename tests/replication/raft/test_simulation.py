@@ -1,6 +1,7 @@
-"""Random groups under loss, repetition, reordering, partitions, stalls, crashes at every point,
-lost journals and changes of members: every step is checked, and once all is healed the group must
-make progress.
+"""Runs random Raft groups under faults, and checks every step.
+
+The faults are lost, repeated and reordered messages, partitions, stalls, crashes at every point,
+lost journals and membership changes. Once all faults are repaired, the group must make progress.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ PROFILES: dict[str, tuple[type[Raft], dict[str, float]]] = {
 
 
 def world_of(seed: int, profile: str, kind: type[Raft] | None = None, rules: bool = True) -> World:
-    """The world a seed names: its size and habits follow from it."""
+    """Return a simulated group whose size and behaviour are derived from the seed."""
     default, chances = PROFILES[profile]
     chaos = Chaos(grouped=0.3 if seed % 4 == 1 else 0.0, on_wire=seed % 8 == 2, **chances)
     return World(
@@ -85,9 +86,7 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
 @pytest.mark.parametrize("point", list(Point))
 @pytest.mark.parametrize("count", [15])
 def test_kill_at_each_point(point: Point, count: int) -> None:
-    """Nothing acknowledged is lost, nobody votes twice, whoever dies wherever: the checker sees to
-    it.
-    """
+    """Wherever a member dies, no acknowledged entry is lost and no member votes twice."""
     hit = 0
     for how in HOWS[: 3 if point.startswith("persist") else 2]:
         for seed in range(count):
@@ -110,8 +109,8 @@ def test_kill_at_each_point(point: Point, count: int) -> None:
 
 @pytest.mark.parametrize("how", HOWS)
 def test_kill_at_the_founding(how: str) -> None:
-    """A member whose founding was torn promises no more than it wrote; founded again or not, the
-    others go on.
+    """A member that dies while writing its founding record promises no more than it has written.
+    The other members continue, whether or not it is founded again.
     """
 
     for seed in range(10):
@@ -122,7 +121,7 @@ def test_kill_at_the_founding(how: str) -> None:
 
 
 def trace_hash(seed: int) -> str:
-    """Of everything that was carried out in one run."""
+    """Return a hash of all actions in one run."""
     world, trace = world_of(seed, "members"), hashlib.blake2b(digest_size=16)
     carry_out = world._do
 

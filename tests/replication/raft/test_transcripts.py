@@ -28,7 +28,7 @@ LOUD = ("becomes leader", "steps down", "refuses")
 
 
 def one(text: str) -> NodeId:
-    """1 or 1.2."""
+    """Parse a member's id, written as "1" or with an incarnation as "1.2"."""
     peer, _, incarnation = text.partition(".")
     return node(int(peer), int(incarnation or 0))
 
@@ -177,7 +177,7 @@ class Play:
 
 
 def replay(text: str) -> str:
-    """The transcript with what happens now."""
+    """Run a transcript's commands, and return the transcript with the current code's output."""
     play, out, skipping = Play(), [], False
     for line in text.splitlines():
         if line == "----":

@@ -1,4 +1,4 @@
-"""Who may make, replace and end a replica here; votes that are told twice; what is on the disk."""
+"""Tests who may create, replace and end a peer's replica, repeated votes, and the state on disk."""
 
 from __future__ import annotations
 

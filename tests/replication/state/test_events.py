@@ -1,4 +1,4 @@
-"""What is in one entry of a job's log."""
+"""Tests the content of one entry of a job's log."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
-"""The items of a segment, told apart without unpickling, against segments that the driver's own
-writer makes of each alone.
+"""Tests that the calls in a segment (a batch of pickled arguments) are told apart without
+unpickling.
+
+The reference is the segment that the script's own writer makes for each call alone.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ def test_large_buffers_lie_elsewhere_in_company() -> None:
 
 
 def test_items_of_a_segment_that_reads_blobs_match_with_and_without() -> None:
-    """Which of them do is not said."""
+    """A segment doesn't record which of its items read blobs."""
     keys = split(calls(1, Ref("ab"), 2))
     alone = [digest(calls(1)), digest(calls(Ref("ab"))), digest(calls(2))]
     assert all(match(own, (key,)) for own, key in zip(keys, alone, strict=True))

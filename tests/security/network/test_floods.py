@@ -172,9 +172,7 @@ def test_bombs_unpack_no_further_than_their_bounds() -> None:
 
 
 async def test_a_request_with_garbage_behind_it_is_no_fault_of_the_peer() -> None:
-    """The answer to the one and the complaint about the other are sent at the same moment, in
-    either order.
-    """
+    """The answer to the request and the complaint about the garbage may be sent in either order."""
     for _ in range(30):
         ours, theirs = trio.socket.socketpair()
         with ours:

@@ -1,5 +1,6 @@
-"""A stranger who knows the grid's id calls with made-up invites in loops, from the joiner's own
-address.
+"""Tests joining during a flood of made-up invites.
+
+The flood comes from a stranger who knows the grid's id and has the joining machine's address.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Stores on a temporary folder, over a disk that can fail."""
+"""Fixtures for blob stores in a temporary folder, on a disk that can fail."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def disk() -> FaultyDisk:
 
 @pytest.fixture
 def make(tmp_path: Path, disk: FaultyDisk) -> Callable[..., BlobStore]:
-    """Opens the store anew each time it is called, as after a restart."""
+    """Provide a function that reopens the store at each call, as after a restart."""
 
     def make_store(quota_bytes: int = GIB, **options: Any) -> BlobStore:
         return BlobStore(tmp_path / "blobs", quota_bytes, disk=disk, **options)

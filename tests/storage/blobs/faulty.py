@@ -1,5 +1,6 @@
-"""A disk that fills up, fails and loses power, on real files; everything runs inline, so that
-virtual time works.
+"""A disk of real files that can fill up, fail and lose power.
+
+It uses no threads, so that it works in virtual time.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ from grid.storage.blobs.disk import FILE_MODE, RealDisk
 
 
 class FaultyDisk(RealDisk):
-    """free_bytes: how much may yet be written. broken: operations that fail with EIO.
-    write_bytes_max: longest write.
+    """A disk whose faults are set through attributes.
+
+    `free_bytes` is the remaining space, `broken` lists the operations that fail with EIO, and
+    `write_bytes_max` limits the size of one write.
     """
 
     def __init__(self) -> None:
@@ -83,7 +86,7 @@ class FaultyDisk(RealDisk):
         self.free_bytes += size
 
     def lose_power(self) -> None:
-        """What was not synced is lost: content becomes zeroes, names vanish."""
+        """Lose everything that was not synced: content becomes zeroes, and new names vanish."""
         for path in self._dirty:
             if path.exists():
                 size = path.stat().st_size

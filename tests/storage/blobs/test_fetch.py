@@ -1,4 +1,4 @@
-"""Who may ask: callers that share a transfer, batches, full disks; in virtual time."""
+"""Tests fetching blobs in virtual time: callers that share a transfer, batches and full disks."""
 
 from __future__ import annotations
 
