@@ -100,8 +100,9 @@ class File(pathlib.PosixPath):
         # `_blob` is the hash of the file's blob, or "" if the file is copied with the script. The
         # blob is fetched before the start of any task that receives the file.
         self._blob = blob
-        # If the file has a blob, `_name` is the file's name in the manifest. Otherwise it is the
-        # file's location on this machine. In both cases it may be empty if it equals the path.
+        # If the file has a blob, `_name` is the file's name in the manifest. Otherwise `_name` is
+        # the file's location on this machine. In both cases, `_name` may be left empty if it would
+        # equal the path.
         self._name = name
 
     @staticmethod
@@ -164,7 +165,8 @@ class File(pathlib.PosixPath):
         If a large file is on another machine, only the bytes that you read are fetched. Stored
         files and parts are read-only, and raise `PermissionError` for a mode that writes.
         """
-        # Release 871222d took the encoding as the second argument, and that must keep working.
+        # An earlier release of peergrid (commit 871222d) took the encoding as the second argument.
+        # Scripts that pass it there must keep working.
         if args and not isinstance(args[0], int):
             args = (-1, *args)
         if (
@@ -215,7 +217,9 @@ class File(pathlib.PosixPath):
 
 @functools.total_ordering
 class _ByContent:
-    """A mixin that compares stored files by name and content. Comparing paths would fetch them."""
+    """A mixin that compares stored files by name and content. Comparing their paths would be slow,
+    because a stored file must be fetched before it has a path.
+    """
 
     __slots__ = ()
     _key: tuple[Any, ...]

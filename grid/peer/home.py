@@ -343,7 +343,7 @@ class Home:
         return replace(options, home=self.path, **known)
 
     def damaged_json(self) -> list[Path]:
-        """Return the paths of whichever of settings.json and machine.json exist but are
+        """Check settings.json and machine.json, and return the paths of those that exist but are
         unreadable.
         """
         files = (self.settings, _decode_settings), (self._machine, _decode_object)

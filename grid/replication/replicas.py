@@ -73,11 +73,11 @@ if TYPE_CHECKING:
     from grid.storage.blobs.disk import Disk
 
 FOUND_S: Final = 6.0
-"""The time limit for a majority to store the first records of a new group. If that fails twice,
-this peer founds the group alone.
+"""The time limit for a majority to store the first records of a new group. After two failed
+attempts, this peer founds the group with itself as the only member.
 
-The limit must not exceed RECOVERY_S, the time after which members without a leader may start a
-branch. Otherwise a member could start a branch of a group that is about to be abandoned.
+The limit must not exceed `survey.RECOVERY_S`, the time after which members without a leader may
+start a branch. Otherwise a member could start a branch of a group that is about to be abandoned.
 """
 REPLICAS_HELD_MAX: Final = 512
 """The maximum number of replicas on one peer, since each takes open files and some memory."""
@@ -92,9 +92,9 @@ UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
 (""), or it abandoned a group that it was founding.
 """
 GIVEN_UP_MAX: Final = 64
-"""The number of abandoned groups that this peer remembers, so that it can tell their members again
-to stop. A short memory is enough, because a member that missed the first request soon contacts this
-peer.
+"""The number of abandoned groups that this peer remembers. A group is abandoned if founding it
+fails, and its members are then told to stop. A member that missed this request is told again when
+it contacts this peer. That happens soon, so a short memory is enough.
 """
 log = logging.getLogger(__name__)
 
@@ -132,7 +132,9 @@ class Admission:
 
 
 class ReplicaManager:
-    """All replicas on this peer. `found` and `request` wait until `run` has loaded them."""
+    """All replicas on this peer. The methods `found` and `request` wait until `run` has loaded the
+    replicas from disk.
+    """
 
     def __init__(
         self,
@@ -183,7 +185,9 @@ class ReplicaManager:
             self._nursery = None
 
     async def _load(self, place: Path) -> None:
-        """Start the replica in the folder `place`. If it is damaged, its group will replace it."""
+        """Start the replica in the folder `place`. If the replica is damaged, its group will
+        replace it.
+        """
         try:
             await self._start(await self._store.open(place), loaded=True)
             aside.withdraw(self._store.folder.parent, place)
@@ -246,7 +250,7 @@ class ReplicaManager:
         """Create a replica from an open journal (its log on disk), and start it in the background.
 
         `found` is given if the replica founds a new group. `enlister` is the peer that asked for
-        the replica, and `loaded` is true if it existed before this process started. Raises
+        the replica, and `loaded` is true if the replica existed before this process started. Raises
         JournalDamaged if the journal is inconsistent, and OSError if the disk fails.
         """
         try:
@@ -546,9 +550,10 @@ class ReplicaManager:
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
-                    # A request from a known member is ignored without an error. The sender may be a
-                    # new leader whose election this replica has not heard of yet. Such a leader
-                    # will repeat the request later.
+                    # The sender is not allowed to stop the replica. If it is a known member, its
+                    # request is ignored without an error, because it might be a new leader whose
+                    # election this replica has not heard of yet. Such a leader will repeat the
+                    # request later.
                     elif not replica.knows(peer):
                         raise RefusedError("only members of its group may dismiss a replica")
             case _:

@@ -220,7 +220,7 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
         "open": any(stage.get("open") for stage in stages),
         "peers": {peer: tally["done"] for peer, tally in peers[:ROW_PEERS_MAX]},
         **({"verify": shown["verify"]} if "verify" in shown else {}),
-        # The caller clears this if the job's leader has been silent for a while.
+        # The caller sets this to False if the job's leader has been silent for a while.
         "reachable": True,
     }
 

@@ -71,8 +71,8 @@ class HeldStage:
     attempts: dict[int, int] = field(default_factory=dict)
     """The attempt number of each task that is being retried, by task index."""
     stays_until_s: float = -math.inf
-    """The time, on trio's clock, before which no other peer may steal this stage's tasks. It is set
-    when the tasks were sent to this machine because it holds their data.
+    """No other peer is allowed to steal this stage's tasks before this time on trio's clock. The
+    field is set if the tasks were sent here because this machine holds their data.
     """
     probed: RangeSet | None = None
     """The tasks for which two machines returned different results under `--verify`. Workers look

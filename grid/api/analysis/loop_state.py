@@ -50,8 +50,8 @@ class LoopState:
 
     def __init__(self, frame: FrameType, state: object = None) -> None:
         self.restarts = 0
-        """The loop's line number if a restart would repeat its iterations, and 0 otherwise. Only a
-        `for` loop can have this problem, by starting again at its first item.
+        """The loop's line number if a restart of the script would repeat finished iterations, and 0
+        otherwise. Only a `for` loop can have this problem, by starting again at its first item.
         """
         self._code = frame.f_code
         self._watched: list[str] = []
@@ -67,7 +67,8 @@ class LoopState:
         )
         # The statements between `resume` and the loop have not run yet, so we predict their effect.
         # If a statement mentions restored state, all of its variables count as restored. If any
-        # other statement assigns a variable, we can predict the value only if it is a literal.
+        # other statement assigns a variable, we can predict the variable's value only if the
+        # statement assigns a literal.
         for statement in before:
             uses = list(_uses(statement))
             if statement is before[0] or _mentions(statement, restored):

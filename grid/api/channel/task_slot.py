@@ -53,7 +53,8 @@ class TaskSlot:
         self._polled = False
         # The monotonic time and the CPU time at the last call of `look` during this task.
         self._last_sample = (0.0, 0.0)
-        # The last value of `OpenStages.ended`, and the time at which that value was first seen.
+        # The last value of `OpenStages.ended`, which counts the messages with results or failures,
+        # and the time at which that value was first seen.
         self._last_progress = (0, 0.0)
 
     @contextlib.contextmanager
@@ -90,8 +91,8 @@ class TaskSlot:
         self._report()
 
     def resume(self) -> None:
-        """Reclaim the slot and reset the measurements, because the task and its calls have
-        ended.
+        """Reclaim the slot and reset the measurements. Call this once the task and its nested calls
+        have ended.
         """
         with self._lock:
             self._idle = False

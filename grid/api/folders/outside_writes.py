@@ -138,8 +138,8 @@ class Outside:
         return path in self._removed
 
     def skip(self) -> None:
-        """Ignore the changes that other processes made to private folders while this worker
-        idled.
+        """Ignore the changes that other processes made to private folders while this worker was
+        idle.
         """
         if self._journal is not None:
             self._journal.skip()
@@ -154,8 +154,8 @@ class Outside:
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return True if a task has left a file at or below this path on another machine, and this
-        machine lacks the file.
+        """Return True if this machine lacks a file that a task on another machine has left at or
+        below `path`.
         """
         if (
             self._leftovers is None
@@ -197,7 +197,10 @@ class Outside:
         }
 
     def path(self, name: str) -> str:
-        """Return the local path for a name such as "home/a.csv", even if there is no sandbox."""
+        """Return the local path for a name such as "home/a.csv", even if there is no sandbox.
+
+        Files in private folders have such names, which are the same on every machine.
+        """
         roots = (
             {}
             if self._private is None

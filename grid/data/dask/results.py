@@ -56,7 +56,8 @@ class Results(dict[Any, Any]):
     def load(self, value: Any) -> Any:
         """Load a result into the script, and keep its stored copy for the rest of the job.
 
-        The copy is needed because a script that is restarted after a failure loads it again.
+        If the script is restarted after a failure, it will need the stored copy to load the result
+        again.
         """
         self._loaded += _refs(value)
         self._keys.update(map(id, _refs(value)))

@@ -32,7 +32,8 @@ PARTITION_BYTES = 1 << 30
 """The most table data in one partition. A partition is the share of a stage that one task
 processes.
 
-The size is that of all columns in memory. At this size, losing a task wastes only seconds of work.
+The data is measured as the size that all of the table's columns take in memory. With partitions
+this small, losing a task wastes only seconds of work.
 """
 SPLIT_BYTES_MIN = 1 << 20
 """The size below which a file is not divided among tasks."""
@@ -85,8 +86,8 @@ def plan_query(
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
-        # `whole` plans the query again, with scalar subqueries kept as such instead of turned into
-        # joins.
+        # The plan in `frame` has its scalar subqueries turned into joins. `whole` plans the query
+        # again, and leaves them as subqueries.
         whole = functools.cache(
             lambda: session.frame_of(context, query, tables, huge).execution_plan()
         )
@@ -184,8 +185,8 @@ def _scalars(physical: Any) -> Iterator[Any]:
 
 
 def _stages(context: Any, physical: Any, scalars: list[Any]) -> list[Stage]:
-    """Divide the plans of the subqueries in `scalars`, and then the query's own plan, `physical`,
-    into stages.
+    """Divide the query's plan, `physical`, into stages. The stages of the subquery plans in
+    `scalars` come first in the result.
     """
     cutter = Cutter(functools.partial(_reader, context))
     for each in (*scalars, physical):
@@ -203,7 +204,7 @@ def _load(context: Any, node: Node) -> Any:
 
 
 def _reader(context: Any, root: Node, stage: int) -> Node:
-    """Return a plan that reads the output of stage number `stage`, whose plan is `root`.
+    """Return a plan that reads the output of stage number `stage`. `root` is that stage's own plan.
 
     The columns in a stage's files are numbered, because a plan's column names need not be unique.
     """

@@ -111,7 +111,8 @@ def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
     README.
 
     If that leaves nothing, return all files. Raises SqlError if the files include a Delta or
-    Iceberg table, because its data files also contain rows that were deleted or replaced.
+    Iceberg table, because such a table's data files also contain rows that were deleted or
+    replaced.
     """
     if (
         any(

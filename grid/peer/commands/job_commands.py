@@ -231,8 +231,8 @@ class Commands:
     async def result_file(self, call: Call) -> Any:
         """Send the content of one of the job's output files.
 
-        The client may pass the file's entry from the reply to `result` as parameters. The list of
-        files then need not be fetched again.
+        The reply to `result` has an entry for each file. If the client passes the fields of that
+        entry as parameters, this handler need not fetch the list of files again.
         """
         job, name = _job(call.params), str(call.params["name"])
         found: dict[str, Any] | None = call.params if "blob" in call.params else None
@@ -269,8 +269,8 @@ class Commands:
     async def jobs(self, call: Call) -> Any:
         """Return the running and recent jobs that are known to this peer or any reachable peer.
 
-        If the parameter "older" is set, this peer's older ended jobs are sent too. They may not all
-        fit into the reply, so they are streamed ahead of it in batches.
+        If the parameter "older" is set, this peer's older ended jobs are sent too. There can be too
+        many of them for one reply, so they are streamed in batches before the reply.
         """
         older = bool(call.params.get("older"))
         rows = await self.job_list.rows(older=older)

@@ -77,9 +77,9 @@ def read_any_info(info: bytes) -> dict[str, Any]:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A peer of a later release also sends the old format if it still believes that this machine
-        # runs 19180a6. Such a sender is not itself old, so its row must not be marked as
-        # incompatible.
+        # A peer that is newer than 19180a6 also sends the old format if it mistakenly believes that
+        # our machine still runs 19180a6. Such a sender is not itself old, so its row must not be
+        # marked as incompatible.
         if version != release.UNNUMBERED:
             raise
         return row(name, owner, version=version, state=INCOMPATIBLE, user=user) | {

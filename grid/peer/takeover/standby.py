@@ -1,12 +1,13 @@
 """Waits, for `grid submit -d`, until another machine has shown that it could take a job over.
 
 A user who submits a job with `-d` may switch the machine off as soon as the command returns. Copies
-of the job's log and files don't make that safe. A machine that has them may still lack the job's
-Python or be unable to install its packages, and the job would then stall until the submitting
-machine is back.
+of the job's log and files don't make that safe. A machine with such copies might still lack the
+job's version of Python, or be unable to install the job's packages. The job would then stall until
+the submitting machine is back.
 
-Only a voter, which is a voting member of the job's Raft group, can become the leader. This module
-therefore runs a search (see `successors.py`) until another voter reports that it is ready.
+Only a voter, which is a voting member of the job's Raft group, can become the job's leader and run
+its script. This module therefore asks other machines to prepare the job (see `successors.py`) until
+another voter reports that it is ready.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class FollowerRole(RaftBase):
         """Append the entries in a message from the current leader, and reply."""
         previous, entries = message.prev_index, message.entries
         # This member has replaced its entries up to base_index with a snapshot, so it can't compare
-        # them. They were committed, so they must match the leader's entries.
+        # them with the leader's. The replaced entries were committed, so they are certain to match.
         if previous < self.log.base_index:
             entries = tuple(entry for entry in entries if entry.index > self.log.base_index)
             matches, previous = True, min(self.log.base_index, previous + len(message.entries))

@@ -179,12 +179,12 @@ class Told(Event, tag=10, frozen=True):
 
 
 class Confirmed(Event, tag=11, frozen=True):
-    """This copy of the job's log is confirmed as the valid one, so all of its output may be shown.
+    """This history of the job is confirmed as the valid one, so all of its output may be shown.
 
     If a majority of the machines with the log is lost, the survivors continue the job but hold back
-    its output, because the missing machines may be running the job too. The survivors' leader logs
-    this event when enough of the missing machines have joined it, or when it has waited for them
-    long enough.
+    its output, because the missing machines might be running the job too. The survivors' leader
+    logs this event when enough of the missing machines have joined the survivors, or when the
+    leader has waited for them long enough.
     """
 
 

@@ -58,8 +58,8 @@ the link busy while the next is being requested. More transfers would only share
 delay each other.
 """
 SESSIONS_MAX = 4_096
-"""This many sessions are remembered. A repeated batch of a forgotten session may be counted twice
-in the statistics of executed tasks.
+"""The most sessions that the leader remembers. If a helper repeats a batch of a forgotten session,
+that batch might be counted twice in the statistics of executed tasks.
 """
 UNDECLARED_MAX = 4_096
 """After a change of leader, results may arrive before the restarted script has declared their tasks
@@ -210,8 +210,9 @@ class Completions:
             payloads.release(body)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
-        """Return True if the result's tasks come from an earlier leader, and the restarted script
-        may still declare them again.
+        """Return True if the result should be kept until its tasks are declared. That is the case
+        if an earlier leader assigned the tasks, and the restarted script might still declare them
+        again.
         """
         if (
             self._scheduler.replayer is None

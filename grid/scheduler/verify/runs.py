@@ -98,8 +98,8 @@ class Batch(msgspec.Struct):
 def batches(decisions: Sequence[Decision]) -> Iterator[Batch]:
     """Yield the winning results of the decisions, and skip the failures.
 
-    The job's log needs one event for each batch. Consecutive results that arrived under one receipt
-    are therefore joined into one batch again.
+    Results are voted on one by one, but the job's log needs an event for each batch. To save
+    events, consecutive results that arrived under one receipt are joined into one batch again.
     """
     receipt = None
     groups: list[tuple[Batch, list[bytes]]] = []

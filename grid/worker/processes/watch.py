@@ -39,8 +39,8 @@ T = TypeVar("T")
 POLL_S: Final = 0.25
 """The shortest interval between measurements."""
 POLL_S_MAX: Final = 1.0
-"""The longest interval between routine measurements. Between these two bounds, each pause is 200
-times the processor time of the last measurement, which keeps the cost low.
+"""The longest interval between routine measurements. Each pause is 200 times the processor time of
+the last measurement, which keeps the cost low, but it stays between `POLL_S` and this value.
 """
 RECOUNT_S: Final = 10.0
 """The longest interval between expensive measurements of a job's memory."""
@@ -49,8 +49,9 @@ WALK_S: Final = 30.0
 enough, because other programs may free as much space as the job takes.
 """
 DENIALS_MAX: Final = 8
-"""The number of consecutive measurements that may fail for lack of permission. They fail if a job
-keeps removing a folder's permissions just after the daemon has restored them.
+"""The job is killed once this many consecutive measurements of its files have failed for lack of
+permission. That happens if the job keeps removing a folder's permissions just after the daemon has
+restored them.
 """
 RELIEF_S: Final = 2.0
 """The time that is allowed for a killed process to release its memory."""
@@ -63,9 +64,11 @@ MEMORY_SHARE: Final = 0.9
 DISK_SHARE: Final = 0.9
 """A job's default disk limit, as a fraction of the space that is free when the job starts."""
 AVAILABLE_SHARE_LOW: Final = 0.06
-"""If less than this fraction of the machine's memory is available, a job that may hold much
-unmeasured memory is killed. The worker pool kills single workers of any job when memory is short.
-This threshold is higher than the pool's, so that the suspect job is killed first.
+"""If less than this fraction of the machine's memory is available, a job that might hold much
+unmeasured memory is killed.
+
+The worker pool also reacts to a shortage, by killing single workers of any job. This threshold is
+higher than the pool's, so that the suspect job is killed before the workers of other jobs.
 """
 AVAILABLE_SHARE_MIN: Final = 0.03
 """If less than this fraction of the machine's memory is available for `RELIEF_S`, every sandbox is
@@ -119,9 +122,9 @@ class Limits:
     def pid_max(self) -> int:
         """The number of process ids for a sandbox, or 0 for no limit.
 
-        This limit is needed only if the daemon runs as root without a cgroup, because the kernel's
-        per-user limit on processes does not apply to root. It requires Linux 6.14 or later. It is
-        generous, so that ids are seldom reused.
+        The kernel's per-user limit on processes does not apply to root. If the daemon runs as root
+        without a cgroup, we therefore limit the number of ids instead. That requires Linux 6.14 or
+        later. The number is generous, so that ids are seldom reused.
         """
         return (
             0
@@ -382,8 +385,9 @@ class Watch:
 
     def _restrict(self, roots: Sequence[int], pids: list[int]) -> None:
         for pid in pids:
-            # The processes in `roots` are outside the sandbox's user namespace. For them, the limit
-            # on processes would count all of the user's processes, so they get no limits.
+            # The processes in `roots` are outside the sandbox's user namespace. There, the kernel
+            # would count all of the user's processes against the limit, and not only the job's. We
+            # therefore set no limits on `roots`.
             if pid not in roots:
                 # The limit on file size also applies to memfds, so it must allow for the memory
                 # limit.

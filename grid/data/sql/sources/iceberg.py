@@ -149,12 +149,13 @@ def _is_read_by_name(metadata: Any) -> bool:
         len(forms)
         == len({field.field_id for field in fields})
         == len({field.name for field in fields})
-        # A gap in the ids means that an old schema has expired, and we can't check it.
+        # A gap in the schema ids means that an old schema has expired, so we can't check its
+        # columns.
         and sorted(schema.schema_id for schema in metadata.schemas)
         == list(range(len(metadata.schemas)))
         and all(field.initial_default is None for field in fields)
         and metadata.name_mapping() is None
-        # Names with other characters are escaped in the data files.
+        # A name that is not an ASCII identifier is escaped in the data files, so it wouldn't match.
         and all(
             re.fullmatch(r"[A-Za-z_]\w*", schema.find_field(number).name, re.ASCII)
             for schema in metadata.schemas
