@@ -90,7 +90,8 @@ def main(arguments: list[str] | None = None) -> int:
             # The process is about to exit, and a late Ctrl-C must not change its exit status.
             if arguments is None:
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # Ctrl-C arrived before the command had started. Otherwise `_run` would have handled it.
+    # This Ctrl-C arrived before the command had started. `_run` handles any Ctrl-C that arrives
+    # during the command.
     except KeyboardInterrupt:
         return 130
 

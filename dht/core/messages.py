@@ -67,19 +67,20 @@ class Found(Struct, frozen=True):
 
 
 class Value(Struct, frozen=True):
-    """A request for the records under `key`. They may not fit into one datagram, so they are
-    requested in parts, called pages.
+    """A request for the records under `key`.
 
-    Page 0 contains the peers nearest to the key and as many records as fit. Any other page n starts
-    with the record at index n - 1. An empty `kind` asks for records of all kinds.
+    The records might not fit into one datagram, so they are requested in parts, called pages. Page
+    0 contains the peers nearest to the key and as many records as fit. Any other page is numbered
+    by its first record: page n starts with the record at index n - 1. An empty `kind` asks for
+    records of all kinds.
     """
 
     key: Bytes20
     kind: Annotated[str, msgspec.Meta(max_length=KIND_CHARS_MAX)] = ""
     page: Count = 0
     at_antipode: bool = False
-    """If true, return the peers nearest to the key's bitwise complement, where large grids store a
-    second set of copies.
+    """If true, return the peers nearest to the key's bitwise complement instead of those nearest to
+    the key. Large grids store a second set of copies of the records on those peers.
     """
 
 

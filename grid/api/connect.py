@@ -142,10 +142,11 @@ def connect(
 
 
 def _pickle_by_value(module: types.ModuleType) -> None:
-    """Have one of the user's modules pickled by value, because it was imported after `connect`.
+    """Make cloudpickle pickle `module` by value if it is one of the user's own modules.
 
-    Other machines have no copy of such a module, so a function's pickle must include the parts of
-    the module that the function uses.
+    This is called for modules that are imported after `connect`. Other machines have no copy of
+    such a module, so a function's pickle must include the parts of the module that the function
+    uses.
     """
     path = os.path.abspath(getattr(module, "__file__", None) or os.__file__)
     if (

@@ -39,7 +39,8 @@ class Listings:
     def page(self, state: Catalogue, asked: List, stale: bool) -> Page:
         """Return the first page of a listing, or the next page if the request has a cursor.
 
-        The page has no rows if the path or the cursor is unknown.
+        The page has no rows if the path or the cursor is unknown. `stale` tells the client that
+        `state` might be out of date.
         """
         rows = (
             self._rests.pop(asked.cursor, [])

@@ -40,8 +40,8 @@ FILES_MAX = 20_000
 happens to have the name of an imported module.
 """
 FOLLOWED_MAX = 300
-"""A local package may contain modules that no import statement names, such as plugins. At most this
-many of them are analysed for each package.
+"""The most Python files in each local package that are analysed even if no import statement names
+them. Such files might be imported dynamically, for example as plugins.
 """
 MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
@@ -271,7 +271,8 @@ def _check_grid(folder: Path) -> None:
 def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
     """Yield the module name and line number of each import that is not allowed to fail.
 
-    Relative imports are resolved against `package`, and are yielded even if they may fail.
+    Relative imports are resolved against `package`. They are yielded even if the source catches
+    their ImportError.
     """
     queue: list[tuple[ast.AST, bool]] = [(tree, False)]
     while queue:

@@ -73,10 +73,12 @@ def copy_some(source: int, target: int, offset: int, length: int) -> int:
 def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
     """Add the permission bits `rights` to the entry `name` in the open folder `folder`.
 
-    Nothing happens unless the entry has the file type `kind`, such as `stat.S_IFDIR`. On Linux no
-    symbolic link is followed, even if a job replaces the entry with a link during the call. The
-    fallback can't guarantee that. It runs only on systems without a sandbox, however, where jobs
-    have the user's permissions anyway. Raise OSError on failure.
+    Nothing happens unless the entry has the file type `kind`, such as `stat.S_IFDIR`. Raise OSError
+    on failure.
+
+    On Linux no symbolic link is followed, even if a job replaces the entry with a link during the
+    call. On other systems such a link might be followed. That gives a job no new power, because
+    those systems have no sandbox, so jobs already have the user's permissions.
     """
     mode = os.stat(name, dir_fd=folder, follow_symlinks=False).st_mode
     if stat.S_IFMT(mode) != kind or mode & rights == rights:

@@ -68,8 +68,8 @@ class Checkpoints:
     """Serves the checkpoints of one run of a job that has no log."""
 
     files: RecordedFiles | None = None
-    """The script's recorded requests to grid://. A checkpoint drops these along with the other
-    events. This is None if the job has no log.
+    """The script's recorded requests to the shared file system, `grid://`. A checkpoint drops these
+    records along with the other events that it replaces. This field is None if the job has no log.
     """
 
     def __init__(
@@ -195,9 +195,9 @@ class LoggedCheckpoints(Checkpoints):
         next_stage = scheduler.ledger.next_stage
         await self._output.drain()
         if self._output.behind or max(self._replica.job_state.checkpoints, default=0) > self._loop:
-            # An earlier run of the script got further than this checkpoint. The output that it
-            # showed depends on the recorded results, so we skip the checkpoint in order to keep
-            # those results.
+            # An earlier run of the script got further than this checkpoint. The output that the
+            # user saw from that run depends on results in the log. Saving the checkpoint could
+            # discard those results, so we skip it.
             return
         sizes, store = self._copies.watched(), self._place.data.store
         blobs = {

@@ -85,9 +85,9 @@ class Scheduler(Dispatcher):
     def record_to(self, recorder: Recorder, job_state: JobState, leaders: list[Leadership]) -> None:
         """Start writing events to the job's log through `recorder`.
 
-        The numbers of done and failed tasks in stages that checkpoints have removed are restored
-        from `job_state`. `leaders` lists the job's earlier leaders, whose assignments of tasks to
-        helpers remain valid.
+        `job_state` has the numbers of done and failed tasks in the stages that checkpoints have
+        removed, and this method restores those numbers. `leaders` lists the job's earlier leaders,
+        whose assignments of tasks to helpers remain valid.
         """
         self.recorder = recorder
         self.granted.leaders = leaders
@@ -103,7 +103,11 @@ class Scheduler(Dispatcher):
         self._replay_holds = replayer.held
 
     def in_transit(self) -> list[TaskRange]:
-        """Return the tasks of `Dispatcher.in_transit`, plus those held by a replay or the gate."""
+        """Return the unfinished tasks that no queue or worker has, but that must not count as lost.
+
+        These are the tasks that `Dispatcher.in_transit` returns, plus those that a replay or the
+        gate holds back.
+        """
         return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:

@@ -86,10 +86,13 @@ class TaskQueue:
     ) -> list[TaskRange]:
         """Remove and return tasks from the tail that make up about `share` of the queued run time.
 
-        At least one task is taken if any can be stolen. `seconds_of(stage)` estimates the duration
-        of one task. It returns None if the thief can't run the stage, which is then ignored.
-        `boundary(stage, index)` moves a split point to a nearby edge of a segment (a block of
-        pickled arguments). Its answer is used only if it lies inside the range being split.
+        At least one task is taken if any can be stolen.
+
+        - `seconds_of(stage)` estimates the duration of one task. If the thief can't run the stage,
+          the function returns None and the stage is ignored.
+        - `boundary(stage, index)` is called when only a part of a range is stolen. It moves the
+          split point `index` to a nearby edge of a segment (a block of pickled arguments). The
+          moved point is used only if it lies inside the range.
         """
         stages = (stage for stage in self._stages if stage not in self.placed)
         seconds = {

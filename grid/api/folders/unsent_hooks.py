@@ -37,8 +37,8 @@ _ASKING: Final = {
     "pathlib": ("exists", "is_dir", "is_file", "stat", "iterdir", "walk", "_scandir"),
     "shutil": ("copytree",),
 }
-"""The functions whose lookups are attributed to their caller, by module. None stands for all
-functions of the module.
+"""The standard library's functions that look up files on behalf of their caller, by module. A
+lookup by one of them counts as the caller's lookup. None stands for all functions of the module.
 """
 
 
@@ -53,7 +53,8 @@ def guard(setup: wire.Setup) -> None:
     if setup.unsent_folders:
         _guard_oversized_folders(setup)
     if setup.sandbox is not None:
-        # These are imported late because they load shutil, which `python job.py` doesn't need.
+        # These modules are imported late because they load shutil. A script that is run directly
+        # with `python job.py` has no sandbox and doesn't need them.
         from grid.api.folders import (
             sandbox_hooks,
             tmp_hooks,
@@ -157,8 +158,9 @@ class _Unsent:
 
     def guard(self) -> None:
         """Patch the functions that test for files or list them."""
-        # A module must be loaded to be patched. The imports are not at the top because shutil loads
-        # all compression modules, which `python job.py` doesn't need.
+        # A module must be loaded to be patched. These modules are not imported at the top of this
+        # file, because shutil loads all compression modules. That would slow down a script that is
+        # run directly with `python job.py`, which doesn't need them.
         for module in ("glob", "pathlib", "shutil"):
             importlib.import_module(module)
         patches.observe("os.stat", after=self._after_stat)
@@ -201,8 +203,8 @@ class _Unsent:
         except (TypeError, OSError):
             return
         if pattern:
-            # The list omits the contents of linked and very large folders, so any pattern that
-            # leads into such a folder may have matched an unsent file.
+            # The list of unsent names omits the contents of linked and very large folders. Any
+            # pattern that leads into such a folder might therefore match an unsent file.
             self._check(
                 call,
                 pattern,

@@ -35,8 +35,8 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 VALUE_BYTES_MAX = 16 << 10
 """The size limit for the pickle of one data global in the snapshot."""
 DEFINITIONS_BYTES_MAX = 1 << 20
-"""The size limit for the pickle of all definitions together. If that pickle is too large, each
-definition that takes more than an eighth of the limit is left out.
+"""The size limit for the pickle of all definitions together. If that pickle is too large, the
+snapshot leaves out each definition whose own pickle exceeds an eighth of the limit.
 """
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""
@@ -272,8 +272,8 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
 def _names_in(codes: Iterable[types.CodeType]) -> set[str]:
     """Return the names of all globals and attributes that the code mentions.
 
-    Only the globals are of interest, but separating them from the attributes would take a thousand
-    times as long.
+    Only the globals are of interest. But telling them apart from the attributes would make this
+    function a thousand times slower.
     """
     return {name for code in codes for part in nested(code) for name in part.co_names}
 

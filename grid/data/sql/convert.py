@@ -26,10 +26,10 @@ from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.table import Table, check_spelling
 
 TASK_BYTES = 32 << 20
-"""The amount of input for one task, which takes about half a second to parse.
+"""The amount of input for one task. Parsing this much takes about half a second.
 
-The amount doesn't depend on the grid's size. A script that is restarted after a failure therefore
-creates the same tasks, and can reuse their results.
+The amount doesn't depend on the number of machines. A script that is restarted after a failure
+therefore creates the same tasks even if machines have left, and can reuse the tasks' results.
 """
 FILE_BYTES_MIN = 128 << 10
 """The minimum size that is assumed for a file when work is divided among tasks. Opening a file
@@ -96,8 +96,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 
 
 def _widest(schemas: list[Any], kind: str) -> Any:
-    # JSON is exempt from the check for column names that differ only in case, because its keys may
-    # differ from row to row.
+    # JSON is exempt from the check for column names that differ only in case, because the rows of a
+    # JSON file need not all have the same keys.
     if kind != "json":
         check_spelling(schemas)
     return readers.widest(schemas)

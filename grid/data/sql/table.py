@@ -33,10 +33,11 @@ class Table:
     partitions: dict[str, list[Any]] = field(default_factory=dict)
     """The columns that are constant within each file, with one value for each entry of `files`."""
     view: tuple[str, dict[str, str]] | None = None
-    """The definition of a view, which has no files.
+    """The view's definition if this table is a view, and otherwise None. A view has no files.
 
-    It consists of the view's query and a dict. The dict maps each table name in that query to the
-    table's key among all tables of the user's query.
+    The definition consists of the view's query and a dict. All tables that the user's query needs,
+    directly or through views, are kept in one mapping. The dict translates each table name in the
+    view's query into a key of that mapping.
     """
     hidden: bool = False
     """True if only views use this table, so that the user's query must not see it."""

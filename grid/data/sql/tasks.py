@@ -99,8 +99,8 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
     `frugal` selects DataFusion's low-memory settings. Raises SqlError if the query or its data is
     invalid, and MemoryError if memory runs out.
     """
-    # A memory limit is meant for a task that uses one core, not for a whole query on several cores.
-    # The script reacts to this MemoryError by running the query in stages instead.
+    # A task's memory limit is sized for one core's share of the work, not for a whole query on
+    # several cores. The script reacts to this MemoryError by running the query in stages instead.
     if cores > 1 and resources.limit_bytes():
         raise MemoryError("the task's memory limit allows only one core's share of the query")
     with local.scratch() as folder, session.explaining(query):

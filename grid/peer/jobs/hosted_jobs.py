@@ -112,8 +112,9 @@ class HostedJobs:
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
     )
-    """A lock for each job, which is held during a run. It is not part of `HostedJob`, because that
-    object can be replaced together with its replica while a run is still cleaning up.
+    """A lock for each job, which is held during a run. The lock is not stored in the job's
+    `HostedJob` record, because that record and the job's replica can be replaced while a run is
+    still cleaning up.
     """
 
     # ---- new jobs ----
@@ -194,7 +195,7 @@ class HostedJobs:
         return [peer for peer in replica.voters if peer != self.jobs.me]
 
     async def given_up(self) -> None:
-        """Wait until every job that this peer still leads has no replica on any other peer."""
+        """Wait until this peer leads no job that also has a replica on another peer."""
         while any(
             run.replica is not None and len(run.replica.voters) > 1
             for run in self.jobs.led.values()
@@ -392,9 +393,11 @@ class HostedJobs:
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
-        """Announce the job again after a change in its replicas or in their support for the leader.
+        """Announce the job to other peers again, because its set of replicas or their support for
+        the leader has changed.
 
-        Announcements include the replicas' signed endorsements of the leader.
+        An announcement includes the replicas' signed endorsements of the leader, so it must be
+        renewed when they change.
         """
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
@@ -405,8 +408,8 @@ class HostedJobs:
     def gone(self, replica: Replica) -> None:
         """Handle the removal of a replica from this peer.
 
-        If this peer also has a replica of another branch of the running job, switch to it.
-        Otherwise stop hosting the job, and archive it if it has ended.
+        If the job is still running and this peer has a replica of another of its branches, switch
+        to that replica. Otherwise stop hosting the job, and archive the job if it has ended.
         """
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.replica is not replica:

@@ -54,8 +54,8 @@ INVITE_ADDRESSES: Final = 3
 one of them may be offline when the invite is used.
 """
 INVITES_MAX: Final = 256
-"""The maximum number of open (still usable) invites per peer. Each takes one record in the DHT, and
-this limit is half the number of records that a peer may publish there.
+"""The maximum number of open (still usable) invites per peer. Each invite takes one record in the
+DHT, and this limit is half the number of records that a peer is allowed to publish there.
 """
 LOOKUP_S: Final = 3.0
 LOOKUPS: Final = (20.0, 10)
@@ -98,8 +98,8 @@ class Admission:
     async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
         """Make an invite and return its text, which is a single word.
 
-        If `same_owner` is true, the invited machines will count as having this machine's owner.
-        Raises ControlError if this member may not make such an invite.
+        If `same_owner` is true, the invited machines will have the same owner as this machine.
+        Raises ControlError if this member is not allowed to make such an invite.
         """
         member = self.membership
         if role not in ROLES:
@@ -198,9 +198,9 @@ class Admission:
     async def find(self, prefix: str, key: bytes, terms: bytes) -> Grant:
         """Return the grant of the invite that the user wants to withdraw. Raises ControlError.
 
-        `prefix` is the start of the invite's id. `key` and `terms` are empty unless the user has
-        given the invite's whole text. If they are set, an admin can also find an invite that
-        another machine made.
+        `prefix` is the start of the invite's id. `key` is the invite's public key, and `terms` is
+        the hash of its terms. Both are empty unless the user has given the invite's whole text.
+        With them, an admin can also find an invite that another machine made.
         """
         found = [
             grant

@@ -114,8 +114,9 @@ class Renewal:
     def _extend(self) -> None:
         """Sign an extension of this machine's membership if one is due."""
         member, until_s = self.membership, int(self.sync.wall_s()) + CERTIFICATE_LIFETIME_S
-        # Only this member's own extension is considered. Extensions by the inviters earlier in its
-        # chain can't be relied on, since those inviters may be revoked.
+        # Only the extension that this member has signed for itself is considered. The inviters in
+        # its chain sign extensions too, but this member can't rely on those, because an inviter
+        # might be revoked.
         extended_s = member.amendments.extended.get(member.certificate.subject, 0)
         if until_s > max(extended_s, min(each.expires_s for each in member.chain)) + RENEW_GAIN_S:
             try:

@@ -67,8 +67,8 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
                 f"{path} is in the peer's data folder, which no job may see",
                 "share another folder",
             )
-    # The folder in which peers keep their data by default is hidden too. If it is on NFS, it may
-    # contain other machines' data.
+    # The default folder for peers' data is hidden too, even if `home` is elsewhere. If the default
+    # folder is on NFS, it might contain other machines' data.
     hidden = home.path, platformdirs.user_state_path("peergrid")
     return Sandbox(
         probe.bwrap,

@@ -180,9 +180,10 @@ class Readiness:
             return [peer for peer in known if peer != services.me]
 
         data = JobData(job, services.store, services.fetcher, holders)
-        # This peer may be running tasks of the job in another workspace. Files are pinned
-        # (protected from eviction) under an owner's name. The trial uses its own name, so that its
-        # end doesn't release the files of the other workspace.
+        # This peer might be running tasks of the job in another workspace. Files are pinned
+        # (protected from eviction) under an owner's name, and are released by that name. The trial
+        # uses a name of its own, so that closing its workspace doesn't release the other
+        # workspace's files.
         data.owner = f"trial:{job.hex()}"
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:

@@ -208,9 +208,11 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
 class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     """The reply to an AppendEntries, or to the last chunk of a snapshot.
 
-    If `ok` is set, the follower has the leader's log up to `index` on disk. Otherwise `index` is
-    the `prev_index` that did not match. `hint_index` is then the last index at which the logs may
-    still agree, and `hint_term` is the follower's term at that index.
+    If `ok` is set, the follower has the leader's log up to `index` on disk. If `ok` is not set:
+
+    - `index` is the `prev_index` that did not match.
+    - `hint_index` is the last index at which the two logs might still agree.
+    - `hint_term` is the term of the follower's entry at `hint_index`.
     """
 
     term: Term

@@ -76,17 +76,20 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class HelperPolicy:
-    """The decisions that `Helpers` leaves to the peer. The defaults allow everything."""
+    """The decisions that `Helpers` leaves to the leader's daemon. The defaults allow everything."""
 
     may_lead: Callable[[], bool] = lambda: True
-    """Returns False if this peer may have lost the leadership, for example while its machine was
-    suspended. It is asked before tasks are granted and before results are accepted."""
+    """Returns False if this peer might have lost the leadership, for example while its machine was
+    suspended. `Helpers` calls this function before it grants tasks and before it accepts results.
+    """
     is_barred: Callable[[PeerId], bool] = lambda peer: False
-    """Returns True if a peer is quarantined, which bars it from all jobs of this job's owner
-    because it has returned a wrong result.
+    """Returns True if a peer is quarantined because it has returned a wrong result. A quarantined
+    peer is barred from this job and from all other jobs with the same owner.
     """
     lacks_feature: Callable[[PeerId], bool] = lambda peer: False
-    """Returns True if a peer lacks a feature that the job needs. Such a peer may hold no tasks."""
+    """Returns True if a peer lacks a feature that the job needs. Such a peer is not allowed to hold
+    tasks.
+    """
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
@@ -216,9 +219,9 @@ class Helpers:
             return Nothing()
         if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            # Requests from quarantined peers are not recorded in `asked`. A peer that is listed
-            # there was therefore quarantined during this job, and the user was notified at that
-            # time.
+            # `_placement.asked` lists the peers that have asked for tasks, but a request from a
+            # quarantined peer is never added. If the thief is listed, it was therefore quarantined
+            # during this job, and the user was notified at that time.
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
@@ -243,9 +246,10 @@ class Helpers:
         late.
         """
         runner = self.scheduler.runner
-        # The leader may be behind with downloading large results from helpers. If that backlog
-        # takes longer than running the rest of the queue locally, further results from helpers
-        # would arrive too late to be of use, so no queued tasks are granted.
+        # The leader might still have large results to download from helpers. Suppose that those
+        # downloads take longer than running the rest of the queue locally. Further results from
+        # helpers would then arrive too late to be of use, so in that case no queued tasks are
+        # granted.
         if self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
             found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
             if found is not None:

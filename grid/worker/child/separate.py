@@ -84,9 +84,9 @@ class SeparateReporter(Reporter):
         if any(change.kind == LEFTOVER and change.before for change in found):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
-            # The notice about a write outside the job's folder is normally part of the result. It
-            # names the machine, and only a worker's first task produces it, so it would make
-            # results differ. It is therefore printed instead.
+            # The notice about a write outside the job's folder is normally part of the result. But
+            # the notice names the machine, and only a worker's first task produces it. It would
+            # therefore make equal results differ, so it is sent as printed output instead.
             if change.kind == OUTSIDE:
                 self._session.channel.send(
                     wire.Print(self._run.stage, index, 2),

@@ -29,8 +29,8 @@ from grid.platform.memory import anonymous_file
 RECEIVE_BYTES = 256 << 10
 """The maximum number of bytes that one read takes from the socket."""
 _INPUT = bytearray(RECEIVE_BYTES)
-"""The read buffer that all channels share. Allocating a new one would cost more than handling a
-small frame.
+"""The read buffer that all channels share. Allocating a buffer for each read would cost more than
+handling a small frame.
 """
 TURN_FRAMES = 256
 """The number of frames after which the reader yields to other trio tasks. One read can return

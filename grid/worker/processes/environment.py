@@ -46,8 +46,9 @@ ENVIRONMENTS_MAX: Final = 16
 and uv's own cache makes rebuilding them cheap.
 """
 OWN_PACKAGES: Final = ("cloudpickle", "msgspec")
-"""The packages that peergrid needs in a job's processes. They are installed for a job with another
-Python version, because the daemon's copies would not load there.
+"""The packages that this project itself needs in a job's processes. If a job uses another Python
+version than the daemon, they are installed in the job's environment, because the daemon's copies
+would not load there.
 """
 BUILD_S_MAX: Final = 900.0
 """The time limit for a build. It allows for large wheels over a slow connection."""
@@ -104,7 +105,9 @@ class Environment:
     start.
     """
     script_variables: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
-    """Under `python job.py`, the environment variables that the script was started with."""
+    """The environment variables that the script was started with, if the user ran it directly with
+    `python job.py`. Otherwise None.
+    """
 
     def keep(self) -> None:
         """Protect the environment from eviction even after this process calls `os.exec*`."""
@@ -197,14 +200,16 @@ async def ensure(
     nursery: Nursery | None = None,
     installer: Installer | None = None,
 ) -> Environment:
-    """Return the environment for a lock, building it first if it is not in `cache_dir`.
+    """Return the environment for the packages in `lock_text`, building it first if it is not in
+    `cache_dir`.
 
-    `python` is the job's version, such as "3.11". If this daemon runs another version, uv finds or
-    installs the right one. Without an `installer`, the lock is trusted and installed without a
-    sandbox.
+    `python` is the job's Python version, such as "3.11". If this daemon runs another version, uv
+    finds or installs the job's version. Without an `installer`, the packages are trusted and
+    installed without a sandbox.
 
     If a `nursery` is given, a build that has started runs there and survives the caller's
-    cancellation. Otherwise cancellation kills the build. Raises EnvironmentFailed if it fails.
+    cancellation. Without a nursery, cancellation kills the build. Raises EnvironmentFailed if the
+    build fails.
     """
     # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
     # file.

@@ -107,10 +107,11 @@ class _StatementWriter:
     has_clock: bool
     """True if the query uses `now()` or a similar function.
 
-    Any constant in the plan may then have been computed from the current time. The query runs after
-    it was planned, so such a constant will be later by then. A test such as `day >= constant` stays
-    safe, because the earlier constant only fetches extra rows. A lower bound on a date or timestamp
-    is therefore the only comparison that is passed on.
+    Any constant in the plan might then have been computed from the current time. The query runs
+    some time after this plan was made, and by then such a constant has a later value. A test such
+    as `day >= constant` stays safe, because the plan's earlier value only fetches extra rows. When
+    this field is true, the only comparison that is passed on is therefore a lower bound on a date
+    or timestamp.
     """
 
     def statement(self, scans: list[Any]) -> Statement:
@@ -203,8 +204,8 @@ class _StatementWriter:
                 if math.isfinite(2 * first)
                 else ""
             )
-        # Equality needs no COLLATE, because identical strings are equal in every collation, and
-        # without it the database can use the column's index.
+        # Equality needs no COLLATE clause, because identical strings are equal in every collation.
+        # Leaving the clause out lets the database use the column's index.
         if isinstance(first, str) and sign not in ("=", "IN"):
             # Databases with different encodings agree only on the order of ASCII characters.
             if sign[0] in "<>" and not first.isascii():
@@ -232,8 +233,9 @@ def _value(expression: Any) -> Any:
     except (ValueError, OverflowError):
         return None
     if isinstance(value, datetime.date):
-        # PostgreSQL's infinite dates are read as the years 1 and 9999. The database would compare
-        # those dates differently than the query does, so such constants are not passed on.
+        # We read PostgreSQL's dates `-infinity` and `infinity` as dates in the years 1 and 9999.
+        # The database and the query could therefore disagree about a comparison with a constant in
+        # those years, so such constants are not passed on.
         return value if 1 < value.year < 9999 else None
     return (
         value if isinstance(value, int | float | Decimal | str) and "\0" not in str(value) else None
