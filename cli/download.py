@@ -55,6 +55,8 @@ class FileList:
         self._count(self._named)
         packs = Packs(client, job)
         for entry in entries:
+            # In a placeholder, "start" is the number of files on the page, or 0 if the entry is not
+            # a page. "whole" is the page's size in bytes.
             if entry["name"] == listing.STAND_IN and entry["start"]:
                 if entry["whole"] > listing.PAGE_BYTES_MAX:
                     raise _damaged(f"one of its pages has {entry['whole']} bytes")
@@ -138,8 +140,8 @@ def fetch_in_place(
 def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix: str = "") -> None:
     """Download all files into the folder `into`. Raises Failure if one can't be written.
 
-    Leading `../` components and `prefix` are removed from the names, unless two files would then
-    have the same name.
+    Leading `../` components and `prefix` are removed from the names, unless removing them would
+    give two files the same name.
     """
     files = FileList(client, job, entries)
     names = files.names
@@ -169,7 +171,8 @@ def _fetch(
     """Download `files` under `names`, which are relative to the folder `into`.
 
     `bounds` returns the folder within which a name must stay. `fresh` is true if `into` does not
-    exist yet. If files are refused, Failure is raised after the others have been written.
+    exist yet. Unless it is true, files that other programs would run or read as settings are
+    refused. If files are refused, Failure is raised after the others have been written.
     """
     packs, destination = Packs(client, job), Destination(into, bounds)
     written: list[str] = []

@@ -36,16 +36,16 @@ third of the grid is down.
 SLOW_S_MIN = 0.15
 """The minimum wait before a request counts as slow, because even a nearby process can pause."""
 CRAWL_S_MAX = 8.0
-"""After this time, a lookup returns the results that it has."""
+"""The time limit of a lookup. When it is reached, the lookup returns its results so far."""
 ASKED_MAX = 160
 """The most contacts asked in one lookup. A normal lookup among 10,000 peers asks about 30."""
 FALSE_LEADS_MAX = 5
 """Once this many of the contacts that one peer reported are slow or have failed, the other contacts
-from that peer are asked last.
+that this peer reported are asked last.
 """
 PAGES_MAX = 64
-"""The most pages (datagrams of records) that are read from one peer. This is enough for the most
-records that a key can hold, even if each page has only one record.
+"""The most pages (datagrams of records) that are read from one peer. This is enough to read all
+records under a key, even if each page has only one record.
 """
 
 CENSUS_ALPHA = 16

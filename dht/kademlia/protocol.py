@@ -58,8 +58,10 @@ from dht.network import Address
 K = 20
 """The number of contacts in a bucket and in an answer (k in the Kademlia paper)."""
 MISSES_MAX = 3
-"""The number of consecutive misses after which a contact is removed. Two would be too few: with 10
-% packet loss, a live contact would be removed about once in ten thousand pings.
+"""The number of consecutive misses after which a contact is removed.
+
+Two would be too few: with 10% packet loss, a live contact would be removed about once in ten
+thousand pings.
 """
 INTRODUCTIONS_MAX = 2
 """The most times that one call resends our certificates to a peer that has forgotten them."""
@@ -160,7 +162,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             self.suspect(head)
 
     def missed(self, contact: Contact, asked_s: float) -> None:
-        """Record that a request sent at `asked_s` got no answer. Concurrent misses count as one."""
+        """Record that a request sent at `asked_s` got no answer.
+
+        If several requests to a contact were in flight together, they count as only one miss.
+        """
         held = self.router.get(contact)
         if held is None:
             self._remember_gone(contact)
@@ -401,7 +406,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return self._contacts(values.contacts), values.records, values.next
 
     async def call_store(self, node_to_ask: Contact, record: Record) -> bool:
-        """Ask a contact to store `record`. Return whether it has that record or a newer version."""
+        """Ask a contact to store `record`.
+
+        Return whether the contact now holds that record or a newer version of it.
+        """
         stored = await self._ask_for(node_to_ask, Kind.STORE, Store(record), Stored)
         if stored.status == NEED_CHAIN:
             chain = self.chain_of(record.issuer)

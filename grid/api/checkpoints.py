@@ -67,8 +67,8 @@ T = TypeVar("T")
 INLINE_BYTES_MAX: Final = 32 << 10
 """The largest checkpoint that is written into the log itself. A larger one is stored as a blob."""
 BLOBS_MAX: Final = 50_000
-"""The largest number of blobs in each of a checkpoint's two lists. Both must fit into one
-message.
+"""The largest number of blobs in each of the two lists that are sent with a checkpoint (see the
+module's docstring). Both lists must fit into one message.
 """
 _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
 """A pattern that occurs in every pickle that contains a `Ref` or a `File`."""
@@ -166,8 +166,8 @@ class Loop:
         """Raise RuntimeError if a checkpoint from the line `caller` might belong to an outer loop.
 
         The script's first loop has no outer loop, so it may save from any line. A later loop must
-        always save from the same line, because a call from a second line may come from an enclosing
-        loop.
+        save all its checkpoints from one line, because a call from a second line might come from an
+        enclosing loop.
         """
         self._caller = self._caller or caller
         if self.variables is None or not (self._first or caller == self._caller):
@@ -218,8 +218,9 @@ class Loop:
         )
 
     def _restore(self, path: str) -> None:
-        """Load a checkpoint. The file `path` holds its data, or the name of a blob with its
-        data.
+        """Load a checkpoint from the file `path`.
+
+        The file holds either the checkpoint's data, or the name and size of a blob with that data.
         """
         data = serialize.map_file(path)
         if data[: len(segment_format.MAGIC)] != segment_format.MAGIC:
@@ -279,8 +280,8 @@ class Loop:
     def _reachable(self, holders: Iterable[Any]) -> dict[str, Any]:
         """Return the Refs and Files in `holders`, keyed by blob hash.
 
-        The result also includes, recursively, the Refs and Files inside the objects that they refer
-        to.
+        The object behind a Ref can contain further Refs and Files. Those are included too, at any
+        depth.
         """
         found: dict[str, Any] = {}
         left = list(holders)

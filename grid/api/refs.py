@@ -83,8 +83,9 @@ class Ref(_Argument, Generic[T]):
 
 
 def get_shared(ref: Ref[T]) -> T:
-    """Return the object of `ref`, shared by all tasks in this process. Callers must not change
-    it.
+    """Return the object of `ref`, which all tasks in this process share.
+
+    Callers must not change the object.
     """
     value: T = cache.get(ref.name, ref.size, user=get_shared)
     return value

@@ -124,8 +124,8 @@ class Confirmed(_Value, frozen=True, tag=7):
     """Marks a provisional catalogue as confirmed.
 
     A catalogue is provisional if a minority of its replicas kept changing it while the other
-    replicas were unreachable. This operation records that the other replicas can no longer form a
-    majority, so they can't maintain a competing catalogue.
+    replicas were unreachable. This operation records that those unreachable replicas can no longer
+    form a majority, so they can't maintain a competing catalogue.
     """
 
 

@@ -152,8 +152,9 @@ class Peer:
     ) -> None:
         """Prepare a peer in `home`, whose lock the caller must hold.
 
-        `report` is called with each event that the user should see. Its key "event" is "ready",
-        "invite" or "news". Simulations pass their own `network` and `machine`.
+        `report` is called with each event that the user should see. An event is a dictionary whose
+        key "event" has the value "ready", "invite" or "news". Simulations pass their own `network`
+        and `machine`.
         """
         self.identity = identity_of(home)
         self.board = JobBoard()
@@ -277,8 +278,8 @@ class Peer:
         clone.
         """
         await self.mesh.twins.displaced.wait()
-        # Leave the DHT without a goodbye message. The other machine has the same id, so peers would
-        # conclude that it has left.
+        # Leave the DHT without a goodbye message. The other machine has the same id, so a goodbye
+        # would make peers conclude that the other machine has left.
         node.polite = False
         self.stop.cancel()
 
@@ -357,8 +358,8 @@ class Peer:
     ) -> None:
         """Build and start the parts that talk to other peers, and then open the control socket.
 
-        Some parts depend on each other. A lambda then refers to the part that is created later, and
-        is not called until that part exists.
+        Some parts depend on each other. The part that is created first gets a lambda that refers to
+        the later part. The lambda is not called until the later part exists.
         """
         home, machine = self._home, self._machine
         services, mesh, jobs = self.services, self.mesh, self.jobs

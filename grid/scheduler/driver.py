@@ -152,9 +152,11 @@ def killed(driver: Child, machine: str) -> str:
     """Describe on which machine the script's process was killed, and how much memory it was using.
 
     Returns "" if the process exited by itself, or if the peer ended it for a reason other than
-    memory. When memory runs short, the kernel kills either the script's process or its parent (the
-    fork server), in which case the script's process dies too. The peer's process pool may also kill
-    the process before the kernel does.
+    memory.
+
+    A memory shortage can end the process in three ways. The kernel can kill it directly. The kernel
+    can kill its parent (the fork server), which ends the script's process too. Or the peer's
+    process pool can kill it before the kernel does.
     """
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
@@ -169,10 +171,10 @@ async def start_again(
 ) -> None:
     """Resign as the job's leader, so that the script is restarted from the job's log.
 
-    Another machine takes over if one is available. `what` names the cause, and the log counts the
-    restarts for each cause. If this cause has occurred `times_max` times, this function returns
-    without restarting. Otherwise the function blocks until it is cancelled. A non-empty `why` is
-    shown to the user.
+    Another machine takes over if one is available. `what` names the cause of the restart, and the
+    log counts the restarts for each cause. If this cause has now occurred `times_max` times, this
+    function returns without restarting. Otherwise the function blocks until it is cancelled. `why`
+    is an explanation, which is shown to the user unless it is empty.
     """
     times = 1 + sum(key.startswith(what) for key in replica.job_state.told)
     if recorder is not None and times < times_max:

@@ -78,6 +78,8 @@ class LostBlobs:
         if blob in self._counts.freed:
             return None
         found = (stored for stored in self._job_state.blobs() if stored.blob == blob)
+        # The log marks a discarded blob with a record whose `size` is 0. Taking the smallest record
+        # finds that mark if there is one.
         return min(found, key=lambda stored: stored.size, default=None)
 
     async def recover(self, task: Task | None, blob: bytes) -> None:
@@ -101,7 +103,8 @@ class LostBlobs:
                 self._gave_up = True
 
     def runs_again(self, task: Task, blob: bytes) -> bool:
-        """Return True if a task that could not find a blob on another peer should be retried.
+        """Return True if `task` should be retried, after it ran on another peer and could not find
+        `blob`.
 
         If the blob can be recovered, this also starts the recovery.
         """

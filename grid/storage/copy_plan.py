@@ -44,8 +44,8 @@ MEASURED_BYTES_MIN: Final = 64 << 10
 mostly reflects latency.
 """
 ASKED_S: Final = 2.0
-"""A peer is asked for at most as much data at once as can be copied in this time. Copying therefore
-delays a task's own downloads by at most this long.
+"""A peer's unanswered requests are limited to the amount of data that can be copied in this time,
+although a single blob can be larger. This limits how long copying delays a task's own downloads.
 """
 RESULT_COPIES: Final = 2
 """The number of copies of a result that took longer to compute than to copy. With two copies, the
@@ -56,8 +56,8 @@ BLOBS_MAX: Final = 1 << 16
 no second copy.
 """
 HOLDERS_MAX: Final = 32
-"""The number of peers that are remembered as possibly having a blob, without a confirmed copy. This
-number also limits how many peers, besides the replicas, are considered for a new copy.
+"""The most peers that are remembered as possibly having a blob although they have not confirmed a
+copy. This number also limits how many peers, besides the replicas, are considered for a new copy.
 """
 SOURCES_MAX: Final = 8
 """The number of peers that one request names as sources to download from."""
@@ -72,8 +72,8 @@ ASKS_PER_PEER_MAX: Final = 16
 the peer busy during a round trip.
 """
 ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
-"""The limit on the total size of the unanswered requests to one peer. A single blob may be
-larger.
+"""The limit on the total size of the unanswered requests to one peer. A peer that has no unanswered
+requests can be asked for one blob that exceeds the limit.
 """
 COPY_TIMEOUT_S: Final = 15.0
 """The fixed part of a copy request's timeout. The full timeout is COPY_TIMEOUT_S + size / rate,
@@ -341,9 +341,9 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        # A peer that refuses is normally not asked again for a while. The exception is a blob that
-        # had no source at the time of the request but has one now, because a new request may then
-        # succeed.
+        # A peer that refuses is normally not asked again for a while. There is no pause if the blob
+        # had no source (a peer to download it from) at the time of the request but has one now,
+        # because a new request might succeed.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
         self._requeue(name)

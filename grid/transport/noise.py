@@ -185,7 +185,10 @@ class HandshakeState:
         return message
 
     def read_message(self, message: bytes) -> bytes:
-        """Return the message's payload. Raises NoiseError, which ends the handshake."""
+        """Return the message's payload.
+
+        Raises NoiseError if the message is invalid. The handshake cannot continue after that.
+        """
         tokens = self._tokens(writing=False)
         self._dead = True
         if len(message) > MESSAGE_BYTES_MAX:

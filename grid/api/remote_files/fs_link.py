@@ -37,8 +37,9 @@ BUSY_PAUSE_S: Final = 0.1
 def ask(request: Request, about: str = "") -> Any:
     """Send `request` to the peer, and return the result.
 
-    Raises OSError if the operation fails. That error's file name is the path that the peer reports,
-    or else `about`. Raises ControlError or GridError if the peer can't serve the request.
+    Raises OSError if the operation fails. The error's `filename` is the path that the peer reports,
+    or the path `about` if the peer reports none. Raises ControlError or GridError if the peer can't
+    serve the request.
     """
     data, session = msgspec.msgpack.encode(request), _job()
     answer = json.loads(

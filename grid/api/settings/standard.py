@@ -53,20 +53,24 @@ class Setting(NamedTuple):
     that a call to them marks the setting as changed.
     """
     pack: Pack = _unchanged
-    """Converts the caller's value and the caller's baseline to the form that is sent."""
+    """Converts the value in the calling process, and that process's baseline, to the form that is
+    sent to workers.
+    """
     unpack: Pack = _unchanged
     """Converts the form that was sent and the worker's baseline to the value to apply."""
     inherited: bool = False
     """True if a child process gets the setting from its parent automatically."""
     contextual: bool = False
-    """True if the setting lives in a context variable. It is read whenever the context changes."""
+    """True if the setting lives in a context variable. Such a setting is read whenever the
+    `contextvars` context changes.
+    """
     polled: bool = False
     """True if changes are detected by polling (see `polled_values`). The script's process then
     doesn't need to patch any setter.
     """
     sampled: bool = False
-    """True if the setting is too slow to read at every submit. It is read only when a function is
-    sent, and between a worker's tasks.
+    """True if the setting is too slow to read at every `grid.submit`. It is read only when a
+    function is sent to the workers, and between a worker's tasks.
     """
 
 
@@ -140,8 +144,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     """Return the variables that differ from `base`, with None for those that were removed.
 
     The value of a per-machine variable is split wherever its baseline occurs, and the worker joins
-    the pieces with its own baseline. Each piece is a list of parts, in which paths within the job's
-    folder are made portable.
+    the pieces with its own baseline. Each piece is a list of parts. A part that is a path in the
+    script's folder or the working folder is made portable, so that it refers to the worker's copy
+    of that folder.
     """
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
@@ -262,7 +267,7 @@ def _apply_filters(value: list[Any]) -> None:
 
 
 def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
-    """Pickle each warning filter separately if its category has to be imported.
+    """Wrap each warning filter whose category has to be imported, so that it gets its own pickle.
 
     A worker can then skip a filter that it can't load, and still apply the others.
     """

@@ -39,8 +39,8 @@ from grid.ipc import wire
 PAGE_READS_MAX = 2048
 """The most read hints in one page, which keeps the hints under half a megabyte.
 
-A read hint says which stored data a task reads, so that the task can run near that data. Tasks
-without a hint may be placed on any machine.
+A read hint says which stored data a task reads, so that the task can run near that data. A task
+without a hint can be placed on any machine.
 """
 SEGMENT_BYTES = 64 << 10
 """The size at which a segment is cut. It is small because another machine must fetch a whole
@@ -134,8 +134,8 @@ class Stage(open_stages.Stage):
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
         """Send the queued segments as one page. If `final` is true, no more tasks will follow.
 
-        The current segment is cut and included, unless `cut` is false and a replay needs the
-        segment to grow to its recorded size.
+        The current segment is normally cut and sent too. It stays open only if `cut` is false and,
+        in a replay, it has yet to reach the size that it had in the earlier run.
         """
         if cut or not self._cuts:
             self._cut()

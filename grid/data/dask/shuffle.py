@@ -34,10 +34,10 @@ Otherwise a shuffle would create a blob for every pair of a writer and a reader.
 
 
 class Written(list[tuple[int, str, int]]):
-    """The blobs of one writer. Each entry holds the number of the last reader that has a share in
-    the blob, and the blob's name and size.
+    """The list of one writer's blobs. Each entry is a tuple of three values: the number of the last
+    reader that has a share in the blob, the blob's name, and the blob's size.
 
-    A reader's argument holds every writer's list, but the reader needs only one blob from each.
+    A reader receives every writer's list as an argument, but needs only one blob from each list.
     The entries are therefore plain tuples. If they were `grid.Ref`s, all blobs would be fetched for
     every reader.
     """

@@ -35,7 +35,9 @@ TRIED_ROWS = 16
 on a whole block is slow.
 """
 DELIMITERS = "\t;,|"
-"""The candidates for a CSV delimiter. The earlier one wins a tie, so `name;price, net` uses `;`."""
+"""The candidates for a CSV delimiter. If two are equally frequent in the header, the one that comes
+first in this string wins. The header `name;price, net` is therefore split at `;`.
+"""
 DELIMITER_LINE = re.compile(rb"(?:\xef\xbb\xbf)?sep=([\t -~])\r?\n")
 """A line such as `sep=;`, with which files exported for Excel declare their delimiter."""
 MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
@@ -213,7 +215,8 @@ def _csv(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if not data.peek(1):
         yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
         return
-    # Always read the last column, because that is where we detect a quote that is never closed.
+    # Always read the last column, because the check for an unclosed quote (after this loop) needs
+    # the last value in the file.
     types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None
     for batch in pyarrow.csv.open_csv(
         data,

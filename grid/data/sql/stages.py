@@ -34,8 +34,8 @@ TASK_BYTES_MIN = 256 << 10
 starting a task.
 """
 MERGED_MAX = 16
-"""The most sorted partitions that one task merges, since it keeps a few batches of each in
-memory.
+"""The most sorted partitions that one task merges. There is a limit because the task keeps a few
+batches of each partition in memory.
 """
 _VOLATILE = re.compile(r"\b(rand|random|uuid)\(")
 
@@ -146,8 +146,8 @@ class Cutter:
 
         A broadcast join gives every task the whole small side. Some joins, such as a LEFT join,
         also emit the unmatched rows of that side. These joins can't use a broadcast, because every
-        task would emit those rows. They guarantee neither an order nor a partitioning of their
-        output, so replacing them doesn't affect the operators above.
+        task would emit those rows. Such joins guarantee neither an order nor a partitioning of
+        their output, so the replacement doesn't affect the operators above.
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)

@@ -95,7 +95,8 @@ class Witnesses:
     def _known(self, job: JobId, spec: JobSpec) -> tuple[bytes, set[bytes]]:
         """Return the job's branch and its voters, according to the last accepted announcement.
 
-        A branch is a separate history of the job, begun after a majority of the voters was lost.
+        A branch is a separate history of the job. A new branch begins when the job continues after
+        a majority of its voters was lost.
         """
         first = {first_leader(spec), *spec.replicas}
         entry = self.board.get(job)

@@ -46,7 +46,9 @@ SLOTS_S: Final = 1.0
 waiting to learn the grid's total number of slots.
 """
 Runs: TypeAlias = Literal["all", "trusted", "own"]
-"""The setting for whose jobs a peer runs: all members', trusted members', or only its own."""
+"""The setting that says whose jobs a peer runs: those of all members, those of trusted members, or
+only its own.
+"""
 
 
 @dataclass
@@ -150,9 +152,9 @@ def row(
 
 
 async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
-    """Return the total slots of this peer and of all peers that answer in time, at least 1.
+    """Return the total number of slots of this peer and of all other peers that answer in time.
 
-    Peers that run only their own jobs are not counted.
+    Other peers that run only their own jobs are not counted. The result is at least 1.
     """
     total = own.total
 

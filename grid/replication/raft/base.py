@@ -65,7 +65,11 @@ MOVES: Final = frozenset(
         (Role.LEADER, Role.FOLLOWER),  # It stepped down (see `Why` for the reasons).
     }
 )
-"""The allowed role changes, as (old, new). Any other change raises IllegalTransitionError."""
+"""The allowed role changes, as (old, new). Any other change raises IllegalTransitionError.
+
+A member is *appointed* if the initial records of a new group name it as the first leader. Those
+records include every member's vote for it, so the group starts without an election.
+"""
 
 
 class RaftBase:
@@ -206,9 +210,9 @@ class RaftBase:
         self._emit(BecameLeader(self.term))
 
     def may_stand(self) -> bool:
-        """Return whether this member may start an election.
+        """Return whether this member is allowed to start an election.
 
-        Any voter may start one. So may a former voter whose removal is not committed yet, because
+        Any voter is allowed to. So is a former voter whose removal is not committed yet, because
         the group might need that member as leader to commit the removal (section 4.2.2).
         """
         log = self.log

@@ -37,11 +37,15 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 LISTINGS_BYTES_MAX: Final = 4 << 20
-"""Every snapshot of the log contains all recorded answers. Once they reach this total size,
-listings are not recorded any more. The limit is enough for about 80,000 files.
+"""The total size of recorded answers at which listings stop being recorded.
+
+There is a limit because every snapshot of the log contains all recorded answers. The limit is
+enough for about 80,000 files.
 """
 CHANGES_BYTES_MAX: Final = 2 * LISTINGS_BYTES_MAX
-"""Changes are recorded up to this higher limit, because repeating a change does more harm."""
+"""The total size of recorded answers at which changes stop being recorded. This limit is higher,
+because repeating a change does more harm than repeating a listing.
+"""
 
 
 class RecordedFiles:
@@ -81,9 +85,10 @@ class RecordedFiles:
             post(wire.Reply(message.id, error=in_one_line(error)))
 
     def forget(self) -> None:
-        """Drop the unused answers that were recorded during or before the script's latest
-        `grid.resume` loop. Call this after that loop has saved a checkpoint, or when the script has
-        ended.
+        """Drop the unused answers that were recorded up to the end of the script's current loop.
+
+        A loop is the part of the script from one `grid.resume` to the next. Call this after the
+        loop has saved a checkpoint, or when the script has ended.
 
         The user is warned if the earlier run made a change that this run has not repeated.
         """

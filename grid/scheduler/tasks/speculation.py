@@ -38,8 +38,8 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SLOWNESS: Final = 2.0
-"""A task is late after this multiple of the median duration. The durations within a stage seldom
-differ by more.
+"""A task is late after this multiple of its stage's median duration. The durations within a stage
+seldom differ by a larger factor.
 """
 LATE_S: Final = 2 * limits.HEARTBEAT_S
 """No task is late sooner than this, because peers report their tasks only once per heartbeat."""
@@ -91,12 +91,16 @@ class Speculator:
         first.
         """
         self._slow: list[tuple[float, PeerId, TaskRange]] = []
-        """The tasks that only the leader may copy. A task is listed if its result is slow to
-        arrive, because the result of a copy on another peer would have to cross the same slow link.
-        A task is also listed if two other peers already have it.
+        """The tasks that only the leader is allowed to copy. There are two kinds:
+
+        - Tasks whose results are slow to arrive. A copy on another peer would not help, because its
+          result would have to cross the same slow link.
+        - Late tasks that two peers other than the leader already hold.
         """
         self._stalled: set[PeerId] = set()
-        """The peers that have queued tasks and have finished none within the time limit."""
+        """The peers that have queued tasks, but have finished no task in the time after which a
+        task counts as late.
+        """
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
         """Note that a peer has run `tasks` tasks in `elapsed_us`, even if their results were

@@ -23,14 +23,16 @@ class Trust(msgspec.Struct, array_like=True):
     """
 
     streaks: dict[PeerId, int] = {}
-    """The number of consecutive valid results of each peer, capped at the mode's `probation`. If a
-    peer's result differs from other peers' results for no convincing reason, the peer's count is
-    lowered. The peer then needs `TRUST_RESULTS` more valid results to be trusted again.
+    """The number of consecutive valid results of each peer, capped at the mode's `probation`.
+
+    If a peer's result differs from other peers' results for no convincing reason, the peer's count
+    is set to `probation - TRUST_RESULTS`. The peer then needs `TRUST_RESULTS` more valid results to
+    be trusted again.
     """
     watched: dict[int, list[PeerId]] = {}
     """For each stage (the tasks of one `map` or one submitted function), the peers whose results
-    have differed from other peers' results without being judged as cheating. All further results of
-    these peers in that stage are checked.
+    have differed from other peers' results for a reason that does not suggest cheating. All further
+    results of these peers in that stage are checked.
     """
     quarantined: list[PeerId] = []
     """The peers that were caught lying. They get no more tasks, and their results don't count."""

@@ -41,9 +41,10 @@ POLLED_SETTERS = (
     "warnings.filterwarnings",
     "warnings.resetwarnings",
 )
-"""The functions that change a setting and are patched only in workers. The script's process doesn't
-need the patches, because it checks these settings for changes at each call to the `grid` API.
-Checking after every task would be too slow for a worker.
+"""The functions that change a setting and are patched only in workers.
+
+The script's process doesn't need the patches, because it polls these settings at each call to the
+`grid` API. A worker needs them, because polling after every task would be too slow.
 """
 STARTERS = ("threading.Thread.start", "subprocess.Popen._execute_child")
 """The functions that start threads or programs. `finish` runs after a task that calls one."""
