@@ -2,7 +2,8 @@
 
 `Progress` draws a bar for each running stage. If the job is waiting, it also shows why. A stage is
 the set of tasks from one `map` call, or from the `submit` calls of one function. On a terminal, the
-bars stay at the bottom and are redrawn. Otherwise a line is printed every ten seconds.
+bars stay at the bottom and are redrawn. If stderr is not a terminal, progress is printed every ten
+seconds instead.
 
 `Prints` shows the text that tasks print. It is rate-limited, because a million tasks would
 otherwise flood the terminal.
@@ -45,8 +46,8 @@ class Progress:
     def __init__(
         self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True
     ) -> None:
-        """If `lasting` is false, draw only the temporary lines on a terminal, and print no line
-        that would stay.
+        """If `lasting` is false, only the temporary progress display is drawn on a terminal. The
+        periodic progress lines and the summaries of finished stages are not printed.
         """
         self._console = console
         self._now = now

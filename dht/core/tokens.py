@@ -7,8 +7,8 @@ in the same way (RFC 9000, section 8.1).
 
 A token is a keyed hash of the sender's public key, its address and the current time slot, so the
 peer that issues it stores nothing. A token is valid only for that key and address, at that peer,
-and for two slots. This also limits the replay of recorded requests. The hash's secret key comes
-from the caller's random generator and is never sent.
+and for two slots. These restrictions also limit where and for how long an attacker can replay a
+recorded request. The hash's secret key comes from the caller's random generator and is never sent.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from dht.core.codec import encode
 from dht.core.datagram import TOKEN_BYTES
 
 SLOT_S = 60.0
-"""The length of a time slot. A token is valid for one to two slots, so it rarely has to be fetched
-again but expires soon after an address changes.
+"""The length of a time slot. A token stays valid for between one and two slots. That is long enough
+that a sender rarely needs a new token, and short enough that the token expires soon after the
+sender has left its address.
 """
 
 

@@ -74,8 +74,8 @@ class PeerState:
     """
     token_address: Address | None = None
     beyond_usual_s: float = 0.0
-    """The moving average of the amount by which this peer's round trips exceed the overall
-    average.
+    """The moving average of the amount by which this peer's round trips exceed the average over all
+    peers (`PeerStates.usual_rtt_s`).
     """
     heard_s: float = float("-inf")
     misses: int = 0

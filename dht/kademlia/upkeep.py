@@ -35,9 +35,9 @@ REPLICAS = 8
 with a probability of about 1 in 100,000.
 """
 ONE_PLACE_MAX = 2 * REPLICAS
-"""A node with more contacts than this also stores records near the key's bitwise complement (see
-`dht.core.records.antipode`). A smaller grid needs no second place, because about half of its peers
-or more already store each record.
+"""A node with more contacts than this also stores records in a second place, near the key's bitwise
+complement (see `dht.core.records.antipode`). With fewer contacts no second place is needed, because
+at least about half of all peers already store each record.
 """
 SMALL_GRID = 20
 """A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""
@@ -193,7 +193,7 @@ class Upkeep:
     # ---- finding new contacts ----
 
     async def _bootstrap(self) -> None:
-        """Keep trying the known addresses that do not belong to a contact in the routing table."""
+        """Keep trying to reach each known address at which the routing table has no contact."""
         protocol, pause_s = self._protocol, 0.5
         if not self._addresses:
             self.ready.set()
@@ -233,8 +233,9 @@ class Upkeep:
     async def _explore(self) -> None:
         """Ask a few random contacts for peers that belong in the emptiest buckets.
 
-        A normal lookup asks only the contacts nearest to its target. If none of those knows some
-        part of the id space, that part would never be found.
+        A normal lookup asks only the contacts nearest to its target. If none of those contacts
+        knows a peer in some part of the id space, lookups alone would never find the peers in that
+        part.
         """
         protocol = self._protocol
         emptiest = sorted(protocol.router.buckets, key=len)[:EMPTIEST_BUCKETS]

@@ -48,8 +48,9 @@ def scratch(name: str = "scratch") -> Path:
     root = Path(
         session.setup.spool, "scratch", session.setup.sandbox.id if session.setup.sandbox else ""
     )
-    # The script's folder is not named by its process id. Sandboxed workers may not see that
-    # process, and would remove the folder as that of a dead worker.
+    # The script's scratch folder is not named after the script's process id. Sandboxed workers
+    # might be unable to see that process, and would then remove the folder as if it belonged to a
+    # dead worker.
     own = root / (str(os.getpid()) if session.worker else "script")
     with _lock:
         if session.worker and session.task != _task:

@@ -1,8 +1,8 @@
 """Finds the packages that a script needs because it uses `grid.sql`.
 
 A script that calls `grid.sql` needs the query engine, and perhaps a database driver or pandas,
-although it never imports them. `grid submit` and `grid run` add these packages to the declared
-ones. This module only searches the script's text, and never executes it.
+although it never imports them. `grid submit` and `grid run` add these packages to those that the
+user has declared. This module only searches the script's text, and never executes it.
 """
 
 from __future__ import annotations

@@ -100,8 +100,9 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
 def populate(mapping: mmap.mmap, start: int, length: int, *, writable: bool) -> None:
     """Fault in a range of a mapped memfd at once, which is faster than one fault per page.
 
-    Raise OSError on Linux before 5.14, or if there isn't enough memory. Touching the pages instead
-    would be unsafe, because a lack of memory would then kill the process.
+    Raise OSError on Linux before 5.14, or if there isn't enough memory. Faulting the pages in by
+    accessing them would be unsafe, because a lack of memory would kill the process instead of
+    raising an error.
     """
     mapping.madvise(_MADV_POPULATE_WRITE if writable else _MADV_POPULATE_READ, start, length)
 

@@ -13,8 +13,8 @@ callback thread settles a future if the future has callbacks, or if any callback
 Otherwise the reader settles the future at once, which saves a switch between threads.
 
 In the standard pool, a callback that waits for another future blocks for ever. We allow such waits:
-while a callback waits for the grid, futures are settled at once and only their callbacks are
-queued.
+while a callback waits for another future, finished futures are settled at once and only their
+callbacks are queued.
 
 `Callbacks` also counts backlogs. A backlog holds the calls that an `Executor` with `max_workers`
 has not sent yet. Like callbacks, backlogs lead to further calls, so the script must not exit before

@@ -6,7 +6,7 @@ which run tasks.
 Each process has its own copy of the job's folder. These modules synchronize the copies:
 
 - `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
-- `layers.py` packs a caller's changes so that they can be sent with its calls.
+- `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
 - `changes.py` describes one change to a file, and merges the changes of many tasks.
 - `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
 - `opens.py` records whether a task appended to a file or overwrote it.

@@ -9,19 +9,21 @@ example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
 Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
 of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
-range never arrive, the file is reported as lost. If no result states a range, its bytes were
-written by an attempt at a task whose result was discarded, so they are cut out of the file.
+range never arrive, the file is reported as lost. A part of the file that lies in none of the stated
+ranges was written by a run of a task whose result was discarded. Such a part is cut out of the
+file.
 
 Further rules:
 
 - Nothing is written outside the working folder or under a hidden name. A name such as `.config`
   becomes `_.config`.
-- If machines have different files of the same name, all are kept, as NAME, NAME.~1~ and so on. A
-  file whose contents are only a prefix of another one's is probably from an interrupted task. It is
-  dropped, unless a finished task is known to have written it.
+- If machines have different files of the same name, all are kept, as NAME, NAME.~1~ and so on. If
+  one of these files is only a prefix of another, the shorter file is probably from an interrupted
+  task. It is dropped, unless a finished task is known to have written it.
 - A file that the script removes counts as removed on all machines.
-- So does a file that a task removes, unless another task is known to have written the file, or the
-  file changed in a later call.
+- A file that a task removes also counts as removed on all machines. A copy is still kept if a
+  finished task is known to have written it, or if it changed during a later call to the grid, such
+  as a later `grid.map`.
 """
 
 from __future__ import annotations
@@ -52,8 +54,8 @@ from grid.platform.files import path_of
 
 FOLDER: Final = "grid-outside"
 BYTES_MAX: Final = 1 << 30
-"""The total size of the files that are delivered. It is half of the limit on a job's output files,
-so that the job's other files still fit.
+"""The limit on the total size of the delivered files. It is half of the limit on a job's output
+files, so that the job's other files still fit.
 """
 SHOWN_MAX: Final = 3
 """The number of files that a message lists by name."""
@@ -217,7 +219,7 @@ class Leftovers:
                 self._removals = dict([*self._removals.items()][REMOVALS_MAX // 2 :])
 
     def _remaining(self, below: str = "") -> list[_Copy]:
-        """Mark the copies that tasks have removed, and return the copies that are left.
+        """Mark a copy as removed if a task has removed its file, and return the unmarked copies.
 
         If `below` is given, only the file of that name, or the files in that folder, are
         considered.

@@ -98,7 +98,10 @@ def current() -> Session:
 
 
 def start() -> Session:
-    """Start a session with an embedded grid or in-process tasks. Needs the lock `starting`."""
+    """Start a session with an embedded grid or in-process tasks.
+
+    The caller must hold the lock `starting`.
+    """
     global _embedded
     if wants_in_process():
         from grid.api.session.in_process import InProcess

@@ -8,8 +8,8 @@ Each round of the loop has four steps:
 4. Yield the windows that are complete.
 
 A source may return different records when it is read a second time. The checkpoint therefore
-contains the complete windows and is saved before they are yielded. After a takeover, the script
-sees exactly the same windows again.
+contains the windows that the latest batch completed, and is saved before they are yielded. After a
+takeover, the script sees exactly the same windows again.
 """
 
 from __future__ import annotations
@@ -205,8 +205,8 @@ def _may_save(variables: LoopState, source: Source) -> bool:
     """Return whether to save a checkpoint. Warn if the user's loop changes a variable outside
     `state`.
 
-    A takeover from a checkpoint would reset such a variable, so the stream then skips its
-    checkpoints. A TCP source is the exception: it can't be read again, so it always needs
+    A takeover from a checkpoint would reset such a variable, so the stream saves no checkpoints if
+    it finds one. A TCP source is the exception: it can't be read again, so it always needs
     checkpoints.
     """
     needed = isinstance(source, tcp.Socket)

@@ -75,7 +75,8 @@ async def open_files(
 
 
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
-    """Register the file system's messages with the router, and return its control socket handlers.
+    """Register the file system's messages with the router, and return the handlers for the user's
+    file commands, which arrive on the control socket.
 
     The file system's catalogue of names is replicated with Raft, and so are the logs of jobs. Raft
     messages of either kind arrive as `Mail`. The router's handler for `Mail` is therefore replaced

@@ -5,7 +5,7 @@ A job's leader runs its script and hands out its tasks. One such execution is a 
 The scheduler itself knows nothing about the network. This module gives each run three things:
 
 - its connection to the *helpers*, which are the other peers that execute its tasks;
-- a `CopyManager`, which has the job's files and results copied to other peers;
+- a `CopyManager`, which arranges for other peers to store copies of the job's files and results;
 - a way to publish the signed announcements from which other peers learn of the job.
 
 `hosted_jobs.py` decides when a submitted job gets a run here. `grid.peer.commands.attached` starts

@@ -5,10 +5,10 @@ share. When the roster changes, this module reacts as follows:
 
 - Connections to a revoked machine are closed. Each job that the machine submitted is cancelled by
   the job's leader (the peer that runs its script), or by the next peer that takes the job over.
-- Other jobs treat the revoked machine as if it had crashed. If the machine stored a replica of a
-  job's log, the signatures that it made as a replica remain valid.
+- Jobs that other machines submitted treat the revoked machine as if it had crashed. If the machine
+  stored a replica of a job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
-  revocation, and never merely because another peer refuses it.
+  revocation, and never merely because another peer refuses its connection.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ KNOCK_S: Final = 1.0
 KNOCKS_MAX: Final = 8
 """The number of addresses that `Members.knock` tries at once."""
 NAMED_MAX: Final = 8
-"""The number of newly revoked machines that are reported to the user after one change."""
+"""The most newly revoked machines that are reported to the user after one change of the roster."""
 
 
 @dataclass
@@ -190,8 +190,8 @@ class Members:
     async def knock(self) -> None:
         """If this peer has no contacts, connect to known addresses to learn whether it was revoked.
 
-        The DHT ignores a revoked machine without giving a reason. A refused connection, in
-        contrast, includes the signed revocation.
+        The DHT ignores a revoked machine without giving a reason. In contrast, a peer that refuses
+        a connection from a revoked machine sends it the signed revocation.
         """
         if not self.node.contacts() and not self.mesh.connected():
             addresses = list(dict.fromkeys(self.node.known))

@@ -2,14 +2,14 @@
 
 A job's leader is the peer that leads the job's Raft log. Raft elects a replica by the state of its
 log, and knows nothing about Python versions, packages or policies. Excluding unsuitable replicas
-from elections would not work, because a group can't elect anyone else while such a replica has the
-longest log.
+from elections would not work, because a replica never votes for a candidate whose log is behind its
+own. If an unsuitable replica had the longest log, the group might be unable to elect anyone.
 
-Any replica may therefore become the leader. A leader that can't or may not start the job *waits*.
-It leads the log, answers questions, obeys `grid cancel` and `--timeout`, and searches for a
-successor (see `grid.peer.takeover.successors`). It normally resigns only in favour of a machine
-that has shown that it is ready, so a long wait causes no elections. If this machine becomes able to
-start the job, it does so itself.
+Any replica may therefore become the leader. A leader that is unable to start the job, or whose
+policy forbids it, *waits*. It leads the log, answers questions, obeys `grid cancel` and
+`--timeout`, and searches for a successor (see `grid.peer.takeover.successors`). It normally resigns
+only in favour of a machine that has shown that it is ready, so a long wait causes no elections. If
+this machine becomes able to start the job, it stops waiting and starts the job.
 
 Waiting makes sense only if some machine has been able to start the job. A job whose packages can't
 be installed anywhere would otherwise wait forever. The first successful start is therefore recorded
@@ -52,9 +52,10 @@ STARTABLE: Final = "startable"
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
-"""A job fails after this many interruptions on one machine. In an interruption, the job's workers
-fail to start while its script is running. Between interruptions the machine has passed a trial
-start of the job (see `readiness.py`), so the job itself is the likely cause.
+"""A job fails after this many interruptions on one machine. An interruption is a failure to start
+the job's workers while its script is already running. After each interruption, the machine must
+pass a trial start of the job (see `readiness.py`) before it runs the job again. Repeated
+interruptions are therefore probably the fault of the job, and not of the machine.
 """
 
 
@@ -176,8 +177,9 @@ class ReplicatedRun(JobRun):
             self._recorder.lose()
         self._has_opened = True
         self._execution = Execution()
-        # Once this note is committed, all earlier events are committed too. We must wait for them,
-        # because the job's outcome will take the length of the output from the committed state.
+        # Once this note is committed, all earlier events are committed too. We must wait for that,
+        # because the job's outcome records the length of the script's output, and that length is
+        # read from the committed part of the log.
         with suppress(NotLeadingError):
             await self.replica.committed(
                 self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
@@ -224,8 +226,9 @@ class ReplicatedRun(JobRun):
                 replica.resign([self._services.me])
             elif own != PREPARING and search.is_exhausted:
                 if search.untested_voters:
-                    # Untested voters run an older release, which fails the job if it can't start
-                    # it. They are therefore the last resort.
+                    # Untested voters run an older release, so they can't be asked whether they are
+                    # ready. If such a voter becomes the leader and can't start the job, the job
+                    # fails. These voters are therefore the last resort.
                     await self._hand_over(search.untested_voters)
                 elif not self._is_startable and (reasons := search.explain(self._own)):
                     return Outcome(FAILED, None, self._failure(search, reasons))
@@ -241,8 +244,9 @@ class ReplicatedRun(JobRun):
         """
         replica, raft = self.replica, self.replica.raft
         if self.epoch == 1 and not replica.branch.name:
-            # `grid submit -d` waits for the job's files to be copied, and only the leader learns
-            # when they are. The first leader therefore waits for that before it resigns.
+            # `grid submit -d` waits until the job's files have been copied to other replicas, and
+            # only the leader learns when the copies are complete. The job's first leader therefore
+            # waits for the copies before it resigns.
             assert self.copies is not None
             await self.copies.durable(dict(replica.info.blobs), replica.voters, DURABLE_S)
         current = {

@@ -6,14 +6,15 @@ synced. `grid.replication.raft_loop` writes to the journal, and relies on the re
 when `write` returns.
 
 A file cannot be trusted after a failed write or fsync. The page cache may then show bytes that are
-not on disk, and a second fsync would not report that (Rebello et al., "Can Applications Recover
-from fsync Failures?", ATC 2020). The journal therefore keeps its whole content in memory, and can
-rewrite the file from there. A rewrite creates a new file, syncs it, renames it over the old one,
-and syncs the folder. It happens in three cases:
+not on disk, and a second fsync could succeed without writing them (Rebello et al., "Can
+Applications Recover from fsync Failures?", ATC 2020). The journal therefore keeps its whole content
+in memory, and can rewrite the file from there. A rewrite creates a new file, syncs it, renames it
+over the old one, and syncs the folder. The file is rewritten in three cases:
 
 - A write has failed. The rewrite is retried until it succeeds. Meanwhile the replica sends no
   messages, and its group continues without it.
-- The journal is opened, because the previous process may have crashed before its fsync.
+- The journal is opened, because the previous process may have crashed between a write and its
+  fsync.
 - A snapshot is stored. This is the only way in which old records are removed.
 """
 
@@ -115,7 +116,7 @@ class Journal:
         self.durable = Durable()
         """The content of the journal, including the records of a `write` that is in progress."""
         self.stuck = False
-        """True while a write has failed and is being retried."""
+        """True from the failure of a write until a retry succeeds."""
         self._disk = disk
         self.at = at
         self._chain = Chain()

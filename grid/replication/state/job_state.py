@@ -62,9 +62,10 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
     def met(self, voters: Iterable[bytes], revoked: Iterable[bytes] = ()) -> bool:
         """Return whether `voters` include a majority of each old group.
 
-        In that case no old group can still be running the job. Peers in `revoked` have been
-        expelled from the grid and can't get any member's support, so they do not count towards a
-        group's size.
+        The old groups are those in `groups`. If the result is True, the remaining members of each
+        old group are too few to form a majority, so they can't still be running the job. Peers in
+        `revoked` have been expelled from the grid and can't get any member's support, so they do
+        not count towards a group's size.
         """
         now, out = {*voters}, {*revoked}
         return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)
@@ -118,6 +119,7 @@ class JobState:
         self.dropped = Dropped()
         self.answers: list[events.FilesAnswered] = []
         self.notes: dict[str, bytes] = {}
+        """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
@@ -221,8 +223,8 @@ class JobState:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
         A segment holds the arguments of consecutive tasks, so it may extend beyond [lo, hi). The
-        arguments and results of the tasks outside that range move to the stage's `left_segments`
-        and `left_results`, where a replay can still find them.
+        arguments and results of such a segment's tasks outside [lo, hi) move to the stage's
+        `left_segments` and `left_results`, where a replay can still find them.
         """
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
@@ -311,7 +313,8 @@ class JobState:
 
         There is one exception, in stages whose results get turns. A `turn` of zero or more means
         that the event being applied repeats a result which the script received before the task was
-        cancelled. Cancelled tasks are then returned too, and are no longer marked as cancelled.
+        cancelled. For such an event, this method also returns the cancelled tasks, and removes
+        their mark of cancellation.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)

@@ -1,11 +1,11 @@
 """Holds a peer's results back until spot checks of that peer have passed, in a job with `--verify`.
 
 A result is checked by running its task again on another machine. Once a peer has earned trust, only
-a sample of its results is checked, so a lying peer may send several results before it is caught.
-A result that is still held at that point can be computed again, but a result that the script has
-seen can't be taken back. Each result therefore waits for the checks of all results that the same
-peer sent earlier or in the same batch. For a short time, it also waits for the checks of the peer's
-next results.
+a sample of its results is checked, so a lying peer may send several results before it is caught. A
+result that is still held at that point can be computed again, but a result that the script has seen
+can't be taken back. Each result therefore waits until the checks of the same peer's earlier
+results, and of its own batch, have finished. For a short time, it also waits for the checks of the
+results that the peer sends next.
 
 The `Validator` keeps one escrow for each peer and stage (the tasks of one `map` or one submitted
 function). This module does no I/O.
@@ -53,8 +53,8 @@ class Ballot:
     held: bool = False
     """True while the ballot is in an `Escrow`."""
     ruling: Ruling | None = None
-    """The verdict on the task. It is set once the task needs no more runs, and the ballot only has
-    to wait in the escrow.
+    """The verdict on the task, or None while the task needs more runs. A ballot that has a verdict
+    may still have to wait in the escrow.
     """
 
 

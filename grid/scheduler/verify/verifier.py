@@ -7,12 +7,13 @@ on an undecided task form its *ballot*. A peer that is caught lying is *quaranti
 more tasks, and its votes don't count. A *stage* is the set of tasks of one `map` or one submitted
 function, and a *helper* is a peer other than the leader that runs tasks.
 
-Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*,
-which are the leader and the machines of the job's owner. This applies to:
+Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*.
+The own machines are the leader and the machines of the job's owner. The unchecked tasks are:
 
 - impure tasks, which must not run twice;
 - tasks that submit further tasks, for example by calling `grid.map`;
-- under `quorum:N`, tasks whose results differ even between honest machines.
+- with `--verify quorum:N` (N different owners must agree on a checked result), tasks whose results
+  differ even between honest machines.
 """
 
 from __future__ import annotations
@@ -101,8 +102,8 @@ class Verifier:
         self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._known: dict[PeerId, bytes] = {}
-        """The owner under which each peer's votes are counted (see `owners.py`). An entry stays
-        even after the peer disconnects.
+        """For each peer, the owner under which its votes are counted. Several owners may count as
+        one (see `owners.py`). An entry stays even after the peer disconnects.
         """
 
     # ---- who may run what ----
@@ -330,8 +331,8 @@ class Verifier:
     def _accuse(self, decision: Decision) -> None:
         """Publish the evidence against the liars of a decision, so that other jobs avoid them too.
 
-        This happens only if the leader ran the task itself and belongs to the job's owner.
-        Otherwise the quarantine applies to this job alone.
+        This happens only if the leader ran the task itself and the leader's machine belongs to the
+        job's owner. Otherwise the quarantine applies to this job alone.
         """
         me, witnesses = self._scheduler.me, decision.ruling.witnesses
         for vote, cause in decision.ruling.dissent:

@@ -35,7 +35,9 @@ TOO_MUCH: Final = (
 )
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
-"""The locales in which Python's stdin and stdout let invalid UTF-8 pass through."""
+"""The locales in which Python's stdin and stdout pass invalid UTF-8 on, instead of raising an
+error.
+"""
 
 Tag = tuple[int, int, int]
 """The (stage, index, attempt) that identifies the task that is printing."""
@@ -76,8 +78,8 @@ class Prints:
         self._base = 0
         """The offset in the stdout file of the first byte that `take` has not returned yet."""
         self._copied = 0
-        """The number of bytes that have been copied to the daemon, but not yet returned by
-        `take`.
+        """The number of bytes of stdout that have been copied to the daemon, but not yet returned
+        by `take`.
         """
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
@@ -196,8 +198,9 @@ class Prints:
         """Send copies of pending output. The worker's background thread calls this regularly.
 
         If the daemon keeps no log of the job, output on stdout is copied only if it was already
-        pending at the previous call. The output of short tasks is therefore never copied. That
-        output needs no live copy, because it soon reaches the script with the tasks' results.
+        pending at the previous call. In such a job, the stdout of short tasks is therefore never
+        copied. That output needs no live copy, because it soon reaches the script with the tasks'
+        results.
         """
         with self._lock:
             size, before = self.size, self._seen

@@ -32,9 +32,9 @@ TICK_S: Final = 0.1
 output, or the answer to a `wire.Revoke` (the daemon's request to return a queued bundle).
 """
 NESTED_TICK_S: Final = 0.02
-"""The clock thread's interval once a task has started tasks of its own. A task that waits for such
-tasks gives up its core, which they may need in order to run. The shorter interval lets the clock
-thread notice the wait sooner.
+"""The clock thread's interval once a task has started subtasks. A task that waits for its subtasks
+must give up its core, because the subtasks may need that core in order to run. The shorter interval
+lets the clock thread notice the wait, and free the core, sooner.
 """
 IDLE_S: Final = 1.0
 """The interval at which an idle worker checks whether the daemon is still connected."""

@@ -7,9 +7,9 @@ can't know in advance how much work each of them should get.
 **The approach.** Idle peers pull work. A peer learns of running jobs from their leaders'
 announcements. When it has free slots (units of capacity), it sends a `Steal` request to a job's
 leader. The answer is either a grant, which is a signed list of tasks, or `Nothing`. A leader that
-has nothing left names other peers that may still have queued tasks, and the peer asks those next.
-It asks again shortly before its own queue runs dry, which hides the round trip. Faster peers
-therefore simply ask more often.
+has nothing left names other peers that may still have queued tasks, and the peer asks those next. A
+peer that has received tasks asks for more shortly before its queue runs dry, so that it stays busy
+while it waits for the answer. Faster peers therefore simply ask more often.
 
 **The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
 ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
@@ -28,8 +28,8 @@ Further rules:
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once.
-- If this peer becomes the leader of a job that it helps, it closes the workspace and passes the
-  finished results to its own scheduler.
+- If this peer becomes the leader of a job that it is helping with, it closes the workspace and
+  passes the finished results to its own scheduler.
 """
 
 from __future__ import annotations
@@ -82,9 +82,10 @@ GRANT_AGE_S_MAX = 1.0
 run its tasks while this peer is still downloading files or packages.
 """
 RETRY_LIMIT_S = 4.0
-"""The first pause after a job has exceeded a resource limit on this machine. If no other machine
-takes the offending task, the task must be tried four times here before it fails for good. The pause
-is short so that the user does not wait long for that failure.
+"""The first pause before a job is tried again after it has exceeded a resource limit on this
+machine. If no other machine takes the task that exceeded the limit, the task must be tried four
+times here before it fails for good. The pause is short so that the user does not wait long for that
+failure.
 """
 RETRY_S_MIN = 30.0
 """The first pause after a job has failed to run on this machine for any other reason."""
@@ -383,7 +384,7 @@ class Helper:
             answer = answer.give
         if isinstance(answer, Nothing):
             # Normally only the leader may declare the job finished. If the leader has gone silent,
-            # the peers that hold a copy of the job's log are believed instead.
+            # we instead accept that declaration from any peer that holds a copy of the job's log.
             silent = trio.current_time() - entry.heard_s > 2 * limits.ANNOUNCE_S
             authorities = entry.holders if silent else (entry.leader,)
             if answer.state == "final" and ask.victim in authorities and not self._leads(ask.job):
@@ -574,8 +575,8 @@ class Helper:
         """Return all unacknowledged results as signed batches."""
         try:
             return await remote.completions.collect()
-        # The disk may be full. The results that can't be stored are lost, and their tasks run
-        # again.
+        # Collecting writes results to disk, which may be full. The results that can't be stored are
+        # lost, and their tasks run again.
         except (PeerError, OSError) as error:
             log.warning(
                 "finished results of job %s can't be kept: %s",
