@@ -42,8 +42,8 @@ PRIVATE: Final = (
 LOOK_S: Final = 5.0
 """The interval between checks of this machine's own addresses, which change with its network."""
 FOUND_MAX: Final = 256
-"""The most announced peers that are remembered. The oldest are evicted, so a flood of false
-announcements has no lasting effect.
+"""The maximum number of announced peers that are remembered. The oldest are evicted, so a flood of
+false announcements has no lasting effect.
 """
 ADDRESSES_MAX: Final = 16
 """The most addresses kept for one announced peer. A machine with containers can have a dozen."""
@@ -54,7 +54,9 @@ ALONE_S: Final = 30.0
 ASK_AGAIN_S: Final = 600.0
 """The pause between two scans. A scan of 254 addresses itself takes about three minutes."""
 PREFIX_MIN: Final = 24
-"""A scan of a larger network covers only the /24 that contains this machine's address."""
+"""The shortest network prefix that is scanned. If this machine's network is larger than a /24, a
+scan covers only the /24 that contains this machine's address.
+"""
 PORTS_MAX: Final = 2
 """The number of ports that a scan tries. It picks the most common ports of known peers."""
 log = logging.getLogger(__name__)
@@ -191,8 +193,8 @@ class Discovery:
         while True:
             self._announced = trio.Event()
             asked: set[str] = set()
-            # Each false announcement costs about a second. Always take the newest announcement
-            # next, so that a backlog of false ones does not delay a real peer.
+            # Trying the address in a false announcement wastes about a second. Always take the
+            # newest announcement next, so that a backlog of false ones does not delay a real peer.
             while name := next((name for name in reversed(self._found) if name not in asked), ""):
                 asked = asked.intersection(self._found) | {name}
                 for address in (addresses := self._found[name]):

@@ -23,8 +23,8 @@ from cli.peer_process.migrating import open_migrated
 from grid.ipc.control_client import ControlError
 
 KEY_BYTES_MAX = 1 << 20
-"""The maximum number of bytes that are read from a key file. A real key file is smaller, because it
-holds only the key and a limited number of membership records.
+"""The maximum number of bytes that are read from a key file. A real key file stays below this
+limit, because it holds only the key and a limited number of membership records.
 """
 
 

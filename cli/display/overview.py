@@ -36,7 +36,7 @@ from cli.display.text import (
 )
 
 WIDE = 110
-"""The terminal width from which ids, owners and addresses are shown too."""
+"""On a terminal with at least this many columns, ids, owners and addresses are shown too."""
 SMALL = 15
 """On a terminal with fewer lines than this, only jobs and machines are shown."""
 BAR_CHARS = 8
@@ -269,8 +269,8 @@ def _place(job: Mapping[str, Any], call: str) -> str:
     """Return the text for the column "where".
 
     For a running job, the text lists its machines. For an ended job, it is a command that shows the
-    result, or else the time since the job ended. `call` is the job's name or id, as that command
-    should give it.
+    result, or else the time since the job ended. `call` is the name or id by which that command
+    refers to the job.
     """
     state, files = str(job.get("state", "")), int(job.get("files") or 0)
     machines = ", ".join(map(str, job.get("machines", ())))
@@ -441,6 +441,8 @@ def _cores_of(peer: Mapping[str, Any]) -> str:
 
 
 def short_names(names: Sequence[str]) -> list[str]:
-    """Return the host names without their domains, unless that would make them ambiguous."""
+    """Return the host names without their domains. If two different names would become equal,
+    return all names unchanged.
+    """
     cut = [name.partition(".")[0] or name for name in names]
     return cut if len(set(cut)) == len(set(names)) else list(names)

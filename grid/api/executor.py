@@ -89,9 +89,9 @@ class _Call(NamedTuple):
 class _EarlierNames(TypedDict, total=False):
     """Keywords of `Executor` that programs written for the first release may pass.
 
-    That release's only parameter was `call_options`. Programs passed it either as the first
-    argument or by keyword. `Executor` therefore accepts options in place of its first argument,
-    `max_workers`, and also under the keyword `call_options`.
+    In that release, the only parameter of `Executor` was `call_options`. Programs passed it either
+    as the first argument or by keyword. `Executor` therefore accepts options in place of its first
+    argument, `max_workers`, and also under the keyword `call_options`.
     """
 
     call_options: Options | None
@@ -163,7 +163,7 @@ class Executor(concurrent.futures.Executor):
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
         self._printed: list[int] = []
-        """The numbers of finished calls whose printed output had not been shown when they ended.
+        """The numbers that identify the calls which ended before their printed output was shown.
         `shutdown` shows that output.
         """
         self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
@@ -255,8 +255,8 @@ class Executor(concurrent.futures.Executor):
             futures = list(self._futures.values())
             stages = list(self._stages)
         if cancel_futures:
-            # Without `max_workers` we don't know which calls are running, so we assume that the
-            # oldest calls are the running ones.
+            # Without `max_workers` we don't know which calls are running. The grid can run
+            # `slots()` calls at once, so we assume that this many of the oldest calls are running.
             for future in (
                 futures if self._limit is not None else futures[slots() :] if futures else ()
             ):

@@ -23,8 +23,8 @@ import cloudpickle
 import grid
 
 LARGE_BYTES = 64 << 10
-"""The pickled size at which a value is stored. Smaller values are cheaper to send with each
-call.
+"""A value is stored on the grid if its pickle has at least this many bytes. Smaller values are
+cheaper to send with each call.
 """
 ITEMS_MAX = 64
 """The longest list, tuple or dict whose items are examined one by one.

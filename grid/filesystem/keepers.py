@@ -68,9 +68,10 @@ def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]
     """Return whether the branch `history` may be confirmed. `statuses` are the answers of the peers
     that were asked for their state.
 
-    Confirmation requires a majority of the old voters, `awaited`, and a majority of every group of
-    keepers that can be traced from them. A peer counts only if it answered and does not hold a
-    different history.
+    Confirmation requires a majority of the old voters, `awaited`. It also requires a majority of
+    each group of keepers that these voters remember, of each group that those keepers remember, and
+    so on. A peer counts towards a majority only if it answered and does not hold a different
+    history.
     """
     back = {
         peer

@@ -29,8 +29,8 @@ BLOBS_MAX: Final = 2_000
 them, they take less than half a megabyte.
 """
 VOTERS: Final = 5
-"""The number of voting replicas of the catalogue. Five tolerate the loss of any two machines, as
-the three copies of a file do.
+"""The number of voting replicas of the catalogue. With five voters, the catalogue survives the loss
+of any two machines, just as a file with three copies does.
 """
 MEMBERS_MAX: Final = VOTERS + 1
 """The size of the largest replica group, which has all its voters and one learner (a replica that
@@ -88,11 +88,15 @@ class Status(_Value, frozen=True):
 
     standing: Standing | None
     knows_files: bool
+    """True if the peer has started its part of the file system. Other peers take this as a sign
+    that the grid has, or once had, a catalogue.
+    """
     leaving: bool
     used_bytes: int
     quota_bytes: int
     damaged: int
     checking: bool
+    """True while the peer is verifying its copies."""
     version: int
     at_s: float
     keepers: Members = ()
@@ -220,8 +224,8 @@ class Count(Query, frozen=True, tag=7):
 class Seen(Query, frozen=True, tag=8):
     """Asks whether the catalogue includes certain log entries. The answer is a bool.
 
-    Each item of `dots` identifies one entry by two values: its history and Raft term as one byte
-    string, and its index.
+    Each item of `dots` is a pair that identifies one entry. The first value is a byte string that
+    combines the entry's history and Raft term. The second value is the entry's index in the log.
     """
 
     dots: tuple[tuple[bytes, int], ...] = ()
@@ -238,9 +242,10 @@ class Hold(_Value, frozen=True, tag=9):
 class Release(_Value, frozen=True, tag=10):
     """Asks a peer to delete its copies of these blobs.
 
-    `at_s` comes from the last `Status` that the peer sent before the leader decided on the
-    deletion. The leader may not know of more recent uses of a blob. The peer therefore keeps any
-    copy that was requested after `at_s`, or shortly before it.
+    The leader decided on the deletion after receiving a `Status` from the peer, and `at_s` is the
+    time in the last such `Status`. A blob may have been used again since, without the leader's
+    knowledge. The peer therefore keeps any copy that was requested after `at_s`, or shortly before
+    it.
     """
 
     blobs: tuple[BlobId, ...]

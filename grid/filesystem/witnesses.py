@@ -30,9 +30,13 @@ def believed(
     """Return the standings in a survey, except those of doubtful leaders and their followers.
 
     A leader counts as one of its own followers. Its claim is accepted only if no rival in its
-    history has more followers. In addition, either one follower must have the submit role, or the
-    leader must have more than half as many followers as there are replicas in the largest Raft
-    group that answered. This stops a lone worker from declaring itself the leader.
+    history has more followers, and if at least one of these conditions holds:
+
+    - One of its followers has the submit role.
+    - Its followers number more than half of the largest Raft group. A group's size is the number of
+      its replicas that answered the survey, up to `VOTERS`.
+
+    This stops a lone worker from declaring itself the leader.
     """
     reported = {
         peer: status.standing

@@ -49,8 +49,8 @@ word counts only if it contains a dot or a slash.
 """
 TEXT_BYTES_MAX = 1 << 18
 SYSTEMS = ("/dev", "/proc", "/sys")
-"""Folders of the operating system that store no data. The user is not warned if the script writes
-there.
+"""Folders of the operating system that store no data. If the script writes to one of them, the user
+gets no warning about it.
 """
 OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 """Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles
@@ -114,7 +114,9 @@ class FileCollector:
     hidden: dict[str, None] = field(default_factory=dict)
     """Mentioned files that exist, but are not sent because their names begin with a dot."""
     argument_paths: list[Path] = field(default_factory=list)
-    """Paths in the script's arguments. They may be sent even from outside the base folders."""
+    """Paths in the script's arguments. Sending them is allowed even if they lie outside the base
+    folders.
+    """
     _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
 
@@ -195,7 +197,8 @@ class FileCollector:
     def take_argument(self, text: str) -> None:
         """Add the files that one of the script's arguments refers to.
 
-        The user has typed the path, so a relative path may lead outside the base folders.
+        The user has typed the argument, so a relative path in it is accepted even if it leads
+        outside the base folders.
         """
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
@@ -211,7 +214,9 @@ class FileCollector:
     # ---- finding ----
 
     def _places(self, text: str, near: Path) -> list[str]:
-        """Return the absolute paths that `text` may mean, in the order in which to try them."""
+        """Return the absolute paths that `text` might refer to, in the order in which to try
+        them.
+        """
         if text.startswith(ROOTED):
             return [os.path.normpath(text[1:])]
         if (
@@ -421,11 +426,11 @@ class FileCollector:
     # ---- choosing ----
 
     def choose(self, room: int, known: Iterable[str]) -> tuple[list[str], list[Group], list[Group]]:
-        """Choose the groups that fit into `room` bytes. Single files are tried first, and smaller
-        groups before larger ones.
+        """Choose the groups that fit into `room` bytes. Groups with a single file are tried first,
+        and then the other groups. Both kinds are tried in order of increasing size.
 
         Return the chosen files, the included groups and the omitted groups. The files in `known`
-        are packed anyway and take no room.
+        are packed anyway, so they don't count against `room`.
         """
         taken: dict[str, None] = dict.fromkeys(known)
         chosen: list[str] = []

@@ -168,8 +168,8 @@ async def _serve(
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
-    # If the script was interrupted in the meantime, the error can be ignored, because
-    # `serve_driver` will then return at once.
+    # `post` raises ChildGone if the script has been interrupted in the meantime. That error can be
+    # ignored, because `serve_driver` returns at once when the driver is gone.
     with contextlib.suppress(ChildGone):
         driver.post(
             msgspec.structs.replace(
@@ -188,9 +188,9 @@ async def _serve(
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
     """Write a task's printed output to stderr, with `[stage:index]` before each line.
 
-    `stage` numbers the `map` or the submitted function that the task belongs to. If the script runs
-    on a terminal, a task's stdout is skipped here, because the driver shows it when the task's
-    result arrives.
+    `stage` is the number of the `map` call or submitted function that the task belongs to, and
+    `index` is the task's number within that stage. If the script runs on a terminal, a task's
+    stdout is skipped here, because the driver shows it when the task's result arrives.
     """
     if fd == 1 and terminal:
         return

@@ -19,8 +19,8 @@ of one history). The module adds these safeguards to the ranking:
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
-The first two safeguards do not apply if an announcement says that the job has ended in the branch.
-The ranking alone then decides whether the replica yields.
+The first two safeguards do not keep a replica from yielding to a branch in which, according to an
+announcement, the job has already ended. In that case, the ranking alone decides.
 
 The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
 data.
@@ -50,8 +50,11 @@ from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
 """The time for which a replica must have been without a leader before it lets another member open a
-branch. The member that opens the branch waits slightly longer (RECOVERY_S). The margin is needed
-because that member may have missed the leader's last heartbeats, and so started its wait earlier.
+branch.
+
+The member that opens the branch waits slightly longer (RECOVERY_S). That member may have missed the
+leader's last heartbeats, and so started its wait earlier than this replica. Without the margin, it
+would ask too early and be refused.
 """
 
 
@@ -69,11 +72,11 @@ class BranchChoice:
         """The replicas for which `give_way` is waiting for the winner's answer."""
 
     def may_end(self, peer: PeerId, replica: Replica) -> bool:
-        """Return whether `peer` may stop or replace `replica`.
+        """Return whether `peer` is allowed to stop or replace `replica`.
 
-        The group's leader may always do so. A current or former member of the group may do so if
-        that member was the job's first leader, if the replica is still empty, or if the replica has
-        lost its leader.
+        The group's leader is always allowed to. A current or former member of the group is allowed
+        to in three cases: that member was the job's first leader, the replica has not received any
+        data yet, or the replica has lost its leader.
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
@@ -102,16 +105,19 @@ class BranchChoice:
         return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
-        """Check a request from `peer` to hold a job of which this peer has no data yet.
+        """Check a request from `peer` that this peer keep a replica of a job for which it has no
+        data yet.
 
-        Raises RefusedError if another peer has recently announced that it leads the job.
+        Raises RefusedError if a peer other than `peer` has recently announced that it leads the
+        job.
         """
         known = self._knowledge.standing(job)
         if known is not None and known[1] != peer and known[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
 
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
-        """Check a request from `peer` to hold `branch`, which would displace `replica`.
+        """Check a request from `peer` that this peer keep a replica of `branch` in place of
+        `replica`.
 
         Raises RefusedError if `replica` must stay.
         """
@@ -142,7 +148,9 @@ class BranchChoice:
             )
 
     def settle(self, replica: Replica, held: Iterable[Replica]) -> None:
-        """Stop either `replica`, which has just received its data, or its rivals in `held`."""
+        """Compare `replica`, which has just received its data, with each other replica in `held`,
+        and stop the loser of each comparison. `held` are this peer's replicas of the same job.
+        """
         for other in held:
             if other is replica or other.fate:
                 continue
@@ -169,8 +177,8 @@ class BranchChoice:
     async def is_overtaken(self, replica: Replica) -> bool:
         """Ask the other members whether a confirmed branch has replaced the replica's history.
 
-        A branch holds back its output until it is confirmed. After that, users see its output, so
-        the old history must not resume.
+        A branch starts out provisional, and holds back its output until it is confirmed (made
+        permanent). After that, users see the branch's output, so the old history must not resume.
         """
         found: list[Surveyed] = []
 

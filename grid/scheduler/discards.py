@@ -26,9 +26,11 @@ def discard_everywhere(
 ) -> list[bytes]:
     """Tell all peers to delete their copies of the `freed` blobs, and return the affected blobs.
 
-    `freed` maps each blob to the tasks that stored it. The job's input files are never deleted. The
-    deletion is written to the job's replicated log. Otherwise a peer that takes over as leader
-    would assume that the blobs were lost, and would rerun the tasks that stored them.
+    `freed` maps each blob to the tasks that stored it. The job's input files are never deleted.
+
+    Each deletion is recorded in the job's replicated log. Without that record, a peer that takes
+    over as leader would assume that the blobs were lost, and would rerun the tasks that stored
+    them.
     """
     holders = copies.discard(freed) if copies is not None else {blob: [] for blob in freed}
     if helpers is not None:

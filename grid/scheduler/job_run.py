@@ -73,7 +73,9 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 OUTCOME_COPIES_S = 120.0
-"""The replicas have this long to copy the files that the script has left."""
+"""Before the outcome is written, the peers that hold the job's log get this long to copy the files
+that the script has left.
+"""
 EARLY_MESSAGES_MAX = 10_000
 """This many messages from other peers are held until the workspace is ready. Further ones are
 dropped, and their senders repeat them.
@@ -83,8 +85,9 @@ LEFT_S = 600.0
 minute.
 """
 LOST_MAX = 10
-"""The maximum number of runs of the script when it is restarted to recompute lost blobs (stored
-data that no peer has any more). After that, a task that needs a lost blob fails.
+"""The script can be restarted to recompute lost blobs (stored data that no peer has any more). This
+is the maximum number of runs, including the first. Once it is reached, a task that needs a lost
+blob fails.
 """
 KILLED_MAX = 3
 """A job fails when its script has been killed this many times. The usual cause is that the script
@@ -152,15 +155,16 @@ class JobRun:
 
         `connect` is called once the workspace is open, and returns the object that serves the other
         peers. `replica` is this peer's copy of the job's log, or None if the job has no log.
-        `epoch` is the number of this leadership.
+        `epoch` is 1 for the job's first leader, and is higher for each later leader.
         """
         self.job = job
         self.spec = spec
         self.epoch = epoch
         self.replica = replica
         self.needs = spec.needs
-        """The features that the job needs from the start. If the job has a log, any needs that
-        arise later are recorded only in the log.
+        """The features that a peer must support to take part in the job, as known at the job's
+        start. If the job has a log, features that it comes to need later are recorded in the log
+        and not here.
         """
         self.copies: CopyManager | None = None
         """Keeps copies of the job's blobs on other peers. The peer sets it before it calls
@@ -269,8 +273,9 @@ class JobRun:
     ) -> Outcome:
         """Run the script, and write the outcome while the workspace is still open.
 
-        The user thus need not wait for the workspace's removal. If the disk is full, `run` writes
-        the outcome afterwards instead, because removing the workspace frees space for the outcome.
+        The user thus need not wait for the workspace's removal. If the disk is full, this method
+        only returns the outcome. `run` then writes it once the removal of the workspace has freed
+        some space.
         """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
@@ -403,9 +408,10 @@ class JobRun:
         job_state = self.replica.job_state if self.replica is not None else None
         recorded = None
         if job_state is not None and (job_state.stages or job_state.checkpoints):
-            # Another thread may safely read the stages. Only this leader's calls change them, and
-            # it has made none yet. If it loses the leadership meanwhile, this run is cancelled
-            # before the next leader's events are applied.
+            # Another thread may safely read the recorded stages (groups of tasks, such as one
+            # `map`). Only the calls of this leader's script change them, and the script has not
+            # started yet. If this peer loses the leadership meanwhile, this run is cancelled before
+            # the next leader's events are applied.
             recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
         scheduler = self._execution.scheduler = Scheduler(
             self.job,

@@ -50,7 +50,9 @@ class WorkerHandle:
     def __init__(self, child: Child, token: int, gpu: bool = False) -> None:
         self.child = child
         self.gpu = gpu
-        """True if the worker runs in the job's second sandbox, which has access to the GPUs."""
+        """True if the worker runs in the job's GPU sandbox. That sandbox is separate from the job's
+        ordinary one, and has access to the GPUs.
+        """
         self.token = token
         """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
@@ -89,8 +91,9 @@ class WorkerHandle:
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send a message to the worker without waiting.
 
-        The send buffer stays small, because a worker has only a few bundles, and because flow
-        control limits how many results of its own grid calls are sent to it at once.
+        The send buffer stays small for two reasons. A worker has only a few bundles at a time. And
+        if its tasks make grid calls, flow control limits how many of those calls' results are sent
+        to the worker at once.
         """
         try:
             self.child.post(message, body)

@@ -42,8 +42,8 @@ def guard(setup: wire.Setup) -> None:
 def _before_removal(call: patches.Call) -> None:
     """Arrange for a removal to be recorded once it succeeds.
 
-    A task may have left the file on another machine, so that it doesn't exist on this one. We then
-    suppress the `FileNotFoundError` and record the removal, so that the file is not returned to the
+    The file may exist only on another machine, where a task has left it. In that case, we suppress
+    the `FileNotFoundError` and record the removal anyway, so that the file is not returned to the
     user.
     """
     path = call.path()

@@ -74,8 +74,8 @@ class _Limit(threading.local):
 
 
 limit = _Limit()
-"""The current thread's limit. The checks are slow, so callers set a limit only after a first
-attempt without one has failed.
+"""The current thread's limit. Checking each argument and attribute is slow, so callers set a limit
+only after an attempt to pickle the exception without a limit has failed.
 """
 
 
@@ -293,7 +293,8 @@ def _settle(error: BaseException, state: Any) -> None:
     """
     (cause, context, suppressed, trace), own = state
     set_attribute = BaseException.__setattr__
-    # The state has three parts if `_make` created the exception, and two if its class pickled it.
+    # `own` has three parts if `_make` created the exception, and two if the exception's class has
+    # its own pickling method.
     if len(own) == 3:
         arguments, held, members = own
         set_attribute(error, "args", arguments)

@@ -18,7 +18,8 @@ from typing import Any, Final
 import cloudpickle
 
 GROWTH_MAX: Final = 8
-"""The size at which an attempt to pickle is abandoned, as a multiple of the stored pickle's size.
+"""An attempt to pickle a value is abandoned when its output exceeds this multiple of the size of
+the pickle from which the value was loaded.
 
 `_PlainDataPickler` doesn't remember the objects that it has written, so it writes a shared object
 once for each reference to it. Without a limit, its output could grow exponentially.
@@ -88,8 +89,10 @@ class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def reducer_override(self, obj: Any) -> Any:
         if isinstance(obj, types.FunctionType):
-            # A function may refer to itself through its closure. Pickle registers a list before it
-            # pickles the items, so giving the closure as a list item avoids endless recursion.
+            # A function may refer to itself through its closure, so we pickle the function as a
+            # list that contains the closure. Pickle enters a list in its memo before it pickles the
+            # list's items. When it meets the function again, it finds that entry instead of
+            # recursing endlessly.
             return list, (), None, iter([id(obj), obj.__closure__])
         if isinstance(obj, type) and obj is not list:
             return id, (id(obj),)

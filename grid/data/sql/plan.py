@@ -72,8 +72,8 @@ INNER, LEFT, RIGHT, FULL, LEFT_SEMI, LEFT_ANTI, RIGHT_SEMI, RIGHT_ANTI, LEFT_MAR
 SINGLE = 3
 """The mode of an aggregate that computes its groups in one step, without partial results."""
 
-# The remaining constants are field numbers. Each name starts with the name of the protobuf message
-# that contains the field.
+# The remaining constants are field numbers. Unless a docstring explains it, a constant's name
+# starts with the protobuf message that contains the field.
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE = 3
 KEPT_COLUMNS = 9
@@ -142,7 +142,9 @@ class Node:
     output.
     """
     first: int = 0
-    """The index that this node's first partition had before `restricted` selected a range."""
+    """The index of this node's first partition in the original plan, before `restricted` selected a
+    range of partitions.
+    """
     is_runtime_filter: bool = False
     """True for a semi join that only drops rows which a later join would drop anyway. Removing such
     a semi join doesn't change the result (see `runtime_filters.py`).
@@ -189,9 +191,9 @@ class Node:
         # A null-aware join implements NOT IN, where a null in any partition affects all rows.
         if self.kind == Kind.HASH_JOIN and get(self.settings, JOIN_IS_NULL_AWARE):
             return False
-        # Every task has the whole left side of such a join. Some join types emit left rows without
-        # a right row, for example unmatched rows. Every task would emit those rows, so they would
-        # be duplicated.
+        # If a join collects its first (left) input, every task has all left rows but only some
+        # right rows. Some join types emit left rows on their own, for example those without a
+        # match. Several tasks could emit the same such row, so these types are not separable.
         if self.kind in JOINS and self.collects:
             return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
         return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}

@@ -74,8 +74,9 @@ class _MovedError(Exception):
 def read(source: str, follow: bool, position: Position | None) -> Batch:
     """Return the next lines of `source`. If `follow` is true, wait up to `WAIT_S` for some.
 
-    Raises OSError if the source is missing or lost unread lines, ValueError for a compressed file
-    or an overlong line, and GridError if the sandbox hides the source.
+    Raises OSError if the source is missing, or if a file was removed before all its lines were
+    read. Raises ValueError for a compressed file or an overlong line, and GridError if the sandbox
+    hides the source.
     """
     deadline_s = time.monotonic() + WAIT_S
     while True:
@@ -150,9 +151,10 @@ def _read_all(
     offsets = _offsets(listed, before.marks if before is not None else {})
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
-    # The first read returns no lines and only records which files exist. Such a small result is
-    # kept in the job's log itself, so a restarted script begins with the same files even if they
-    # have been rotated since.
+    # The first read returns no lines and only records which files exist. Its result is therefore
+    # small enough to be kept in the job's replicated log. A script that is restarted after a
+    # failure gets that recorded result, so it begins with the same files even if they have been
+    # rotated since.
     room = 0 if before is None else BATCH_BYTES
     for path, offset in offsets.items():
         status = listed[path]
@@ -214,9 +216,9 @@ def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[
                 or original not in listed
                 or _fingerprint(original, size) != _fingerprint(path, size)
             ):
-                # The file is new, so read it from the start. The condition above skips a rotated
-                # copy whose original has not been truncated yet. Otherwise the same lines would be
-                # read from both files.
+                # The file is new, so read it from the start. The condition above excludes a rotated
+                # copy whose original has not been truncated yet. If that copy were read too, the
+                # same lines would come from both files.
                 found[path] = 0
     for mark in left.values():
         if mark.stamp is None:

@@ -58,8 +58,9 @@ class AttachedJob(JobRun):
             place.runner.start_worker()
         driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
-        # For an attached driver, the field `base_snapshot` has a different use. It holds the path
-        # of the driver's working folder, relative to the root of the job's files.
+        # For an attached driver, the field `base_snapshot` of the setup message does not hold a
+        # snapshot. It holds the path of the job's working folder, relative to the root of the job's
+        # files.
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(
@@ -123,8 +124,9 @@ async def run_attached(
             "options": {"network": params.get("network")},
         }
         spec, signed, _, _ = await submissions.accept(submission, pins)
-    # If this machine's policy refuses the job, the job gets no slots here, so all its tasks run on
-    # other peers. The driver still runs here, since it is the user's own process.
+    # If this machine's policy refuses the job, the job gets no slots (capacity for running tasks)
+    # here, so all its tasks run on other peers. The driver still runs here, since it is the user's
+    # own process.
     if services.refusal(spec):
         services = replace(services, slots=Slots(services.slots.pool, 0))
     stream = await call.takeover({"notes": [*notes, *submissions.notes(spec)]})

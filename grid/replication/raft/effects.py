@@ -197,7 +197,8 @@ class Refused(_Value, frozen=True):
 class BecameLeader(_Value, frozen=True):
     """This member has become the leader of `term`.
 
-    Its application state is up to date only once the NOOP entry of this term is committed.
+    A new leader begins its term by appending an empty entry (NOOP). Its application state is up to
+    date only once that entry is committed.
     """
 
     term: int

@@ -20,7 +20,7 @@ from grid.replication.state.records import Piece
 from grid.scheduler.replay.items import Keys, NotItemsError, digest, split
 
 KEYS_KEPT_MAX: Final = 1 << 16
-"""The cache of keys is cleared when it covers more calls than this. It then takes a few MB."""
+"""The cache of keys is cleared when it covers more calls than this. A full cache takes a few MB."""
 
 
 class Arguments:
@@ -42,7 +42,8 @@ class Arguments:
     def keys(self, piece: Piece) -> list[Keys] | None:
         """Return the keys of each call in a recorded segment.
 
-        Returns None if the segment's bytes are unavailable, or if it does not hold submitted calls.
+        Returns None if the segment's bytes are unavailable or can't be split into calls. Only
+        segments from `grid.submit` can be split. Those from `map` have a different format.
         """
         if piece.count == 1:
             return [(piece.digest,)]
@@ -89,7 +90,9 @@ class Call(NamedTuple):
     """The position of a recorded call."""
 
     turn: int
-    """The result's position in the order in which the script received results, or -1 if none."""
+    """The position of this call's result in the order in which the script received results, or -1
+    if no position was recorded.
+    """
     stage: int
     task: int
 

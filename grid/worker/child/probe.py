@@ -72,8 +72,9 @@ _VARIABLES: Final = (
 )
 """The suffixes of the names of environment variables that differ between machines."""
 _NOW: Final = frozenset({"now", "utcnow", "today"})
-"""The names and strings that make pandas or numpy read the clock without a call that the profile
-function can see.
+"""Names and strings, such as the "now" in `numpy.datetime64("now")`, with which pandas or numpy
+read the clock. The profile function sees no call when they do, so we look for these words in the
+user's code instead.
 """
 
 
@@ -105,7 +106,8 @@ class Probe:
             return self._call(item)
         finally:
             sys.setprofile(before)
-            # numpy's operators don't appear as calls, so assume that they were used.
+            # NUMERIC marks arithmetic whose rounding depends on the processor. numpy's operators
+            # don't appear as calls, so assume that the task used them if numpy has been imported.
             self.reads |= NUMERIC * ("numpy" in sys.modules)
             self.reads |= LOCAL * any(
                 _state(code, names) != state for code, (names, state) in self._globals.items()

@@ -37,7 +37,10 @@ class _Source:
     asking: bool = False
     asked_leader: bool = False
     again: bool = False
-    """True if a poke arrived during the current request, so a refusal may already be outdated."""
+    """True if the backoff was reset, for example by a poke, while the current request was in
+    flight. If that request is refused, the refusal may already be outdated, so the next request is
+    sent at once.
+    """
     served_s: float = -1.0
 
 
@@ -91,10 +94,11 @@ class StealPolicy:
             self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """Raise the maximum backoff for `job` to `most_s`, a value that came with a refusal.
+        """Set the maximum backoff for `job` to `most_s`, the pause that a peer asked for when it
+        refused a request. The value is never set below the default maximum.
 
-        Only the job's leader may raise the maximum, so this does nothing if the refused request
-        went to another peer.
+        Only the job's leader is allowed to change the maximum, so this does nothing if the refused
+        request went to another peer.
         """
         source = self._sources.get(job)
         if source is not None and source.asked_leader:

@@ -53,7 +53,8 @@ class Postgres:
         database.
 
         If the URL names a secret, the peer must have that secret. If the URL names no secret, or if
-        its host is local, the peer must be on the machine where the user wrote the URL.
+        its host is an address such as `localhost`, the peer must be on one particular machine. That
+        is the machine in the URL's option `machine`, or else the machine that submitted the job.
         """
         options = self.place.options
         tags = [f"secret:{options['secret']}"] if "secret" in options else []
@@ -161,8 +162,8 @@ def _column(name: str, declared: str) -> Column:
     }
     if declared in kinds:
         return Column(kinds[declared], name, name)
-    # Arrow has no infinite dates, and the driver would turn one into a date in the distant past.
-    # Use the years 9999 and 1 instead.
+    # Arrow has no infinite dates, and the database driver would turn one into a date in the distant
+    # past. Use the year 9999 for `infinity` and the year 1 for `-infinity` instead.
     if declared in moments:
         ends = "WHEN 'infinity' THEN '9999-12-31 00:00Z' WHEN '-infinity' THEN '0001-01-01 00:00Z'"
         return Column(moments[declared], f"CASE {name} {ends} ELSE {name} END", name)
