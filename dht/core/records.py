@@ -26,7 +26,7 @@ VALUE_BYTES_MAX = 900
 """The size limit of a value, chosen so that a record fits into a datagram of 1,400 bytes."""
 KIND_CHARS_MAX = 16
 LIFETIME_S_MAX = 8 * 86_400
-"""The longest lifetime of a record. An issuer that needs more must sign the record again."""
+"""The longest lifetime of a record. To keep a record for longer, its issuer must sign it again."""
 _COMPLEMENT = bytes(range(255, -1, -1))
 
 

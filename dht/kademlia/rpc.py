@@ -52,8 +52,8 @@ from dht.supervision import log_fault
 WAITS_S = (0.15, 0.2, 0.35)
 """The minimum timeout after each transmission. A request fails after 0.7 s at the earliest."""
 RTTS_PER_WAIT = 2.0
-"""The first timeout is at least this many round-trip times. If that lengthens the first timeout,
-the later timeouts grow by the same factor.
+"""The first timeout is at least this many round-trip times. If that is longer than `WAITS_S[0]`,
+all timeouts in `WAITS_S` are multiplied by the same factor.
 """
 RTT_S_MAX = 2.0
 """Round-trip samples are capped, so that a peer that delays its answers cannot inflate timeouts
@@ -218,7 +218,7 @@ class Rpc:
             raise Dropped("malformed") from None
 
     def is_repeated(self, sender: Contact, packet: Packet) -> bool:
-        """Record a member's request, and return whether it has been seen before."""
+        """Record a member's request, and return whether the same request has arrived before."""
         name = (sender.key, packet.id)
         if name in self._seen:
             self.counters["repeated"] += 1
@@ -266,9 +266,7 @@ class Rpc:
         return seal(self._membership.grid, self._membership.identity, packet)
 
     def has_token(self, contact: Contact) -> bool:
-        """Return whether the contact has given this peer an address token, which may have
-        expired.
-        """
+        """Return whether the contact has given this peer an address token, even an expired one."""
         state = self.states.peek(contact.id)
         return state is not None and state.token_address == contact.address
 

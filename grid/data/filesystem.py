@@ -101,8 +101,9 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
     created = modified
 
     def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
-        # Fail early, as the built-in `open` does. Another process may still create the path
-        # afterwards, so the decisive check happens when the file is closed.
+        # If the file exists, fail now, as the built-in `open` does. Another process may still
+        # create the file while we are writing, so its existence is checked again when our file is
+        # closed.
         if mode == "xb" and self.exists(path):
             raise fs.error(errno.EEXIST, path)
         if mode in ("wb", "xb"):

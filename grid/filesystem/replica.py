@@ -76,7 +76,9 @@ class CatalogueReplica:
         self.state = Catalogue()
         self.applied = 0
         self.complete = False
-        """True if this replica leads and has added as many voters as it can."""
+        """True if this replica is the leader and its group needs no more voters: either the group
+        is full, or no other peer is willing to join.
+        """
         self.united = False
         """True if this replica leads, and found no other history to merge with when it last asked
         all peers for their status.
@@ -186,8 +188,10 @@ class CatalogueReplica:
                 self._compact = True
             case fx.SteppedDown():
                 self._step_down()
-        # If the snapshot would be too large, compacting the log is postponed. The catalogue is that
-        # large only while it holds unused contents or an unfinished merge, so it will shrink again.
+        # If the snapshot would be too large, compacting the log is postponed. That can happen only
+        # while the catalogue has records of contents that no file uses any more, or is in the
+        # middle of a merge with another history. Both are temporary, so the catalogue will shrink
+        # again.
         if self._compact and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
             self._compact = False
             self.loop.push(fx.Compacted(self.applied, snapshot))

@@ -96,8 +96,8 @@ class Notice:
     def give(self, version: str) -> None:
         """Show the warning for a peer of this version.
 
-        Do nothing if the version is the same as this program's, or if its warning was already
-        shown.
+        Do nothing if `version` is the same as this program's, or if the warning for `version` was
+        already shown.
         """
         if version != self._shown and (line := advice(version)):
             self._shown = version

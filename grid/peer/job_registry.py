@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from grid.replication.state.records import StageRecord
 
 RECENT_JOBS: Final = 200
-"""The number of most recently submitted ended jobs that are put on the board at startup and appear
-in every list of jobs. Older jobs are listed only on request.
+"""The number of ended jobs that are put on the board at startup and appear in every list of jobs.
+The most recently submitted jobs are chosen. Older jobs are listed only on request.
 """
 ERRORS_KEPT_MAX: Final = 100
 """The tracebacks of at most this many failed tasks are kept after a job has ended."""
@@ -79,8 +79,8 @@ class HostedJob:
         majority was lost. The original history has the empty name.
         """
         self.shown: dict[str, Any] | None = None
-        """The leader's final description of the job (as for `grid show`), or None before the
-        end.
+        """The leader's final description of the job (as for `grid show`), or None if the job has
+        not ended.
         """
         self._me = me
 
@@ -284,8 +284,9 @@ class JobRegistry:
     def keep_end(self, job: JobId) -> None:
         """Save the announcement of a job's end.
 
-        Another branch of the job may have ended differently. The saved copy lets this peer detect
-        that even after a restart, by comparing it with other peers' announcements.
+        Another branch (a separate history of the job) may have ended differently. This peer detects
+        such a conflict by comparing the announcement with those of other peers. Saving the
+        announcement makes that possible even after a restart.
         """
         if self._write_end(job):
             self.archived.refresh(job)
@@ -329,7 +330,7 @@ class JobRegistry:
     def running(self, job: JobId) -> JobRun | None:
         """Return the job's run (this peer's execution of the job as its leader), or None.
 
-        A run that lost its leadership before the job ended doesn't count.
+        Also return None if this peer stopped being the leader before the job ended.
         """
         run = self.led.get(job)
         return (
@@ -438,8 +439,8 @@ class JobRegistry:
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""
-        # The replica is preferred, because its log knows more than a leader that has just taken
-        # over.
+        # We prefer the replica's record to the leader's run. Just after this peer has taken over
+        # the job, the replica's log knows of more tasks than the new run does.
         known = self.hosted.get(job) or self.get(job)
         stages = known.describe()["stages"] if known is not None else ()
         return sum(stage["done"] for stage in stages), sum(stage["total"] for stage in stages)

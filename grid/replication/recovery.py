@@ -67,8 +67,8 @@ created, or the group is continuing without this replica.
 """
 STEADY_S: Final = 60.0
 """After a period without a leader, a replica waits this long before it objects to another peer's
-claim to have taken over the job. A legitimate branch may have been opened in that period, and the
-branch's announcement may not have arrived yet.
+claim to have taken over the job. The claim could be true: a branch may have been opened while the
+replica had no leader, and the branch's announcement may not have arrived yet.
 """
 log = logging.getLogger(__name__)
 
@@ -118,8 +118,8 @@ class QuorumRecovery:
         the surviving peers.
         """
         self.waiting = ""
-        """A message for users that says why the job has no leader, or "" if there is none to
-        show.
+        """A message for users that says why the job has no leader, or "" if there is nothing to
+        report.
         """
         self.may_be_superseded = found
         """True if a branch may have been opened without this replica's knowledge, because the
@@ -139,8 +139,9 @@ class QuorumRecovery:
         """True if the job is running and this replica has had a leader throughout the last
         STEADY_S.
 
-        Breaks that were too short to justify a branch do not count. A steady replica objects when
-        another peer claims to have taken over the job.
+        Periods without a leader are ignored if they were shorter than RECOVERY_S, which is too
+        short to justify a branch. A steady replica objects when another peer claims to have taken
+        over the job.
         """
         replica, now_s = self._replica, self._clock()
         goes_on = not replica.empty and replica.job_state.outcome is None
@@ -240,10 +241,10 @@ class QuorumRecovery:
             await trio.sleep(SURVEY_S)
 
     def _led_elsewhere(self) -> bool:
-        """Return whether a leader has recently announced the job, and has all entries that this
-        replica has committed.
+        """Return whether the job was recently announced by a leader that has all the entries that
+        this replica has committed.
 
-        In that case the job is alive, and this replica was merely replaced or is cut off.
+        If so, the job is alive, and this replica was merely replaced or is cut off.
         """
         replica = self._replica
         known = self._knowledge.standing(replica.job)

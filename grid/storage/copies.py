@@ -76,9 +76,7 @@ ASK_S: Final = 2.0
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""The time for which a peer that did not answer within ASK_S is asked last in searches for
-blobs.
-"""
+"""A peer that did not answer within ASK_S is asked last in all searches for blobs for this long."""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -97,7 +95,7 @@ class CopyHolder:
     """Keeps copies of blobs on this peer, for all jobs whose leaders ask for them.
 
     Once the copies take `bytes_max` bytes, a further blob is accepted only if it is already pinned
-    here.
+    here, and so needs no additional space.
     """
 
     def __init__(
@@ -199,8 +197,9 @@ class CopyHolder:
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
-        # If the copy was released during the flush, the release could not delete the blob, because
-        # the flush had pinned it. We therefore delete it here.
+        # The copy may have been released while `_store_durably` was flushing it to the disk. The
+        # blob was pinned during the flush, so the release could not delete it. We therefore delete
+        # it here.
         if scope.cancel_called:
             self.store.discard(name)
         if known and not self.store.has(name):
@@ -335,10 +334,11 @@ class CopyManager:
         return added
 
     def made(self, blob: bytes, size: int, made_s: float, holders: Iterable[PeerId] = ()) -> None:
-        """Track a blob of results that this peer has just stored, and that took `made_s` seconds to
-        compute.
+        """Track a blob of results that this peer has just stored. The results took `made_s` seconds
+        to compute.
 
-        The blob is copied to another peer only if copying is faster than computing it again.
+        The blob is copied to another peer only if copying is faster than computing the results
+        again.
         """
         copies = self._result_copies if made_s > size / self._plan.bytes_per_s else 1
         self.add(blob, size, copies=copies, holders=[self._me, *holders])
@@ -507,10 +507,10 @@ class CopyManager:
         return self._plan.uncopied_bytes
 
     async def missing_bytes(self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId]) -> int:
-        """Estimate how many bytes remain to be copied until a majority of `majority_of` has all of
-        `blobs`.
+        """Estimate how many bytes remain to be copied until more than half of the peers in
+        `majority_of` have all of `blobs`.
 
-        The result is the median of the bytes that each of those peers lacks.
+        We count the bytes that each peer in `majority_of` lacks, and return the median.
         """
         missing = dict.fromkeys(majority_of, 0)
 

@@ -30,8 +30,8 @@ task beyond the limit gets no such record. A peer that takes over the job theref
 task's data as lost, and runs the task again.
 """
 FREED_MAX: Final = 1 << 14
-"""The number of freed blobs that are remembered. Older ones can be forgotten, because only a task
-that was running when a blob was freed can still ask for it.
+"""The number of freed blobs that are remembered. A blob that was freed long ago can be forgotten,
+because only a task that was already running when the blob was freed can still ask for it.
 """
 
 
@@ -63,7 +63,11 @@ class StoredBlobs:
                 count.tasks.append(task)
 
     def trim(self, needed: Container[bytes]) -> None:
-        """Forget all blobs that are not in `needed`, because a checkpoint has deleted them."""
+        """Forget the blobs that are not in `needed`.
+
+        Those blobs were deleted after a checkpoint, in which the script saves its state and so
+        makes earlier results obsolete.
+        """
         self._counts = {blob: count for blob, count in self._counts.items() if blob in needed}
 
     def withdraw(self, blob: bytes) -> None:

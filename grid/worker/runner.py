@@ -97,9 +97,9 @@ class TaskRunner:
     def drop(self, stage: int, lo: int, hi: int) -> None:
         """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were cancelled.
 
-        This may discard all the remaining tasks of a bundle. If the worker has not started that
-        bundle, the bundle is taken back. If the worker is running the bundle, the worker is killed,
-        unless the tasks are known to be short.
+        This can leave a bundle with no tasks to run. Such a bundle is taken back if its worker has
+        not started it. If the worker is already running the bundle, the worker is killed, unless
+        the tasks are known to be short.
         """
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
@@ -235,7 +235,7 @@ class TaskRunner:
     def _queued_by_sandbox(self) -> dict[bool, int]:
         """Count the queued tasks that need a GPU worker (key True) and the others (key False).
 
-        The first key is that of the task at the head of the queue.
+        The dict is ordered so that its first entry includes the task at the head of the queue.
         """
         if not self.has_gpu_sandbox:
             return {False: self.queue.total}
@@ -331,8 +331,9 @@ class TaskRunner:
             self.slots.timed.set()
         cpus = self._cpus_of(work.stage)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
-        # that no task has modified one. If it postpones that check and the check then fails, tasks
-        # must run again. Only pure tasks (those that are safe to repeat) allow that.
+        # that no task has modified one. If the worker postpones that check and then finds a change,
+        # the tasks that ran in the meantime must run again. The check may therefore be postponed
+        # only for pure tasks (those that are safe to repeat).
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1
@@ -355,9 +356,10 @@ class TaskRunner:
         self.supervisor.start_worker()
 
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None:
-        """Give a task to the fresh worker that was started for it, or else queue the task.
+        """Give a task to the fresh worker that was started to run it again.
 
-        `worker` is None if that worker failed to start.
+        `worker` is None if that worker failed to start. The task returns to the queue in that case,
+        and also if the slots are draining (starting no more tasks).
         """
         stage = self.store.stages[work.stage]
         for segment, piece in self.pieces(work):

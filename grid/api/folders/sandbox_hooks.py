@@ -57,7 +57,8 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if not sandbox_messages.hides(path, setup.sandbox):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
-        # Add the note here, because the error itself doesn't record that the open was for writing.
+        # A note that is added later could not say that write access is needed, because the error
+        # doesn't record the mode of the `open` call. So we add the note to the error here.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
     return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 

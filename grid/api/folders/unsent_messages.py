@@ -19,7 +19,9 @@ from grid.ipc import wire
 CHAIN_MAX = 20
 """The most exceptions that are followed in a chain of causes, which may contain a cycle."""
 NO_SUCH_FILE = "No such file"
-"""The text that identifies a missing file if a library doesn't raise FileNotFoundError."""
+"""Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
+error is recognized by this text in its message.
+"""
 
 
 def error(path: str, setup: wire.Setup) -> GridError:
@@ -60,8 +62,9 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())
         for note in (_note(found, setup), sandbox_messages.note(found, setup, is_session(setup))):
-            # The process that raised the error may already have added a more precise note with the
-            # same beginning.
+            # The process that raised the error may already have added a more precise version of
+            # this note. To avoid a duplicate, we skip the note if an existing one begins with the
+            # same words.
             what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
             if note and not any(each.startswith(what) for each in notes):
                 found.add_note(note)

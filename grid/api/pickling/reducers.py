@@ -223,8 +223,8 @@ def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, 
 # ---- the environment, regex matches, directory entries and database rows ----
 
 MATCHED_MAX = 64 << 10
-"""The maximum length of the searched string of a `re.Match`. The whole string is pickled with each
-match.
+"""A `re.Match` is pickled only if the string that was searched has at most this many characters,
+because the whole string is pickled with each match.
 """
 
 
@@ -267,8 +267,8 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
 
 
 class DirEntry:
-    """A substitute for an unpickled `os.DirEntry`, since only `os.scandir` can create a real
-    one.
+    """The object that an `os.DirEntry` becomes when it is unpickled. A substitute is needed because
+    only `os.scandir` can create a real `os.DirEntry`.
     """
 
     def __init__(self, path: Any) -> None:
@@ -349,8 +349,9 @@ def is_bare(value: Any) -> bool:
 def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
     """Reduce a module's sentinel or singleton to its name. Return None for any other value.
 
-    Such an object must keep its identity, so a copy would not work. `classes` is a function that
-    returns the classes whose code an object's pickle would include.
+    A sentinel or singleton must keep its identity, so a copy would not work. `classes` is a
+    function that takes an object and returns the classes that would be pickled with it by value
+    (with their code).
     """
     return reduce_constant(value) or _reduce_singleton(value, classes)
 

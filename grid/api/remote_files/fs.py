@@ -150,7 +150,10 @@ def ls(path: str = "", recursive: bool = False) -> Listing:
 
 
 def glob(pattern: str) -> Listing:
-    """Return the files that match `pattern`, in the syntax of `grid.files`. There may be none."""
+    """Return the files that match `pattern`, or an empty listing if none does.
+
+    The pattern has the same syntax as in `grid.files`.
+    """
     pattern = normal(pattern)
     with contextlib.suppress(FileNotFoundError):
         # Try the pattern as a literal path first, because a name may contain "[" or "*".
@@ -187,8 +190,8 @@ def read_bytes(path: str) -> bytes:
 def write_bytes(path: str, data: bytes, overwrite: bool = True) -> None:
     """Write `data` to a file.
 
-    If `overwrite` is false and the file exists, this raises FileExistsError. Of several concurrent
-    writers, only one then succeeds.
+    If `overwrite` is false and the file exists, this raises FileExistsError. If several writers
+    create the same file at once with `overwrite=False`, only one of them succeeds.
     """
     with Upload(path, overwrite) as file:
         file.write(data)
@@ -274,8 +277,8 @@ def put(
     """Copy local files into `grid://`, and return the lowest number of copies that any file got.
 
     Each item of `files` is a pair of a local path and a path in `grid://`. The files appear in
-    batches of up to `BATCH_FILES`. After each batch, `done` is called with the batch's number of
-    files and bytes.
+    batches of up to `BATCH_FILES`. After each batch, `done` is called with the number of files in
+    the batch and their total size in bytes.
     """
     copies = []
     for batch, size in _batches(files):

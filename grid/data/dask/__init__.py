@@ -23,7 +23,7 @@ def dask(graph: Any, keys: Any, **options: Any) -> Any:
     The keyword arguments that you give to `compute` arrive as `options`:
 
     - `num_workers` is the largest number of tasks that may run at a time. By default, Dask's
-      setting of that name applies, and without it the whole grid is used.
+      `num_workers` setting applies. If that is not set either, the whole grid is used.
     - `retries`, `task_timeout`, `cpus`, `memory`, `tags` and `pure` apply to every task of the
       graph. They have the same meaning as in `grid.options`.
 

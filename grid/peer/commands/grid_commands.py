@@ -107,9 +107,9 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # A machine with which contact was lost is shown as "gone", with two exceptions. The
-            # first is a machine that has just answered. The second is a machine whose name another
-            # listed machine has, which suggests that it has rejoined with a new identity.
+            # A machine with which contact was lost is shown as "gone", unless it has just answered.
+            # If such a machine has no row yet and another row has its name, it is left out, because
+            # it has probably rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"
                 if peer in rows
@@ -136,8 +136,9 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
                 finding
             )
-        # Removed jobs are left out rather than shown as removed. Only the jobs' leaders were asked,
-        # so "removed" could be wrong: another machine may still have a copy.
+        # A job counts as removed once a peer has deleted it from its archive. We leave such jobs
+        # out instead of showing that state, which could be wrong: only the jobs' leaders were
+        # asked, and another machine may still have a copy.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {
@@ -155,9 +156,8 @@ class GridCommands:
         }
 
     async def trust(self, call: Call) -> Any:
-        """Add the machines in "peers" to the trust list, or remove them if "drop" is set.
-
-        Return the resulting list.
+        """Add the machines in the request's parameter "peers" to the trust list, or remove them if
+        the parameter "drop" is set. Return the resulting list.
         """
         words = [str(word) for word in call.params["peers"]]
         if call.params.get("drop"):
@@ -173,8 +173,8 @@ class GridCommands:
     async def leave(self, call: Call) -> Any:
         """Hand this machine's work over to others, reply, and stop the peer.
 
-        With "forget", the machine also gives up its membership. If that would lose jobs or files,
-        ControlError is raised unless "force" is set.
+        If the request's parameter "forget" is set, the machine also gives up its membership. If
+        that would lose jobs or files, ControlError is raised unless the parameter "force" is set.
         """
 
         async def note(text: str) -> None:

@@ -85,17 +85,18 @@ class Gossip:
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
         """Verify an announcement, store it, and forward it if it is new.
 
-        `by` is the neighbour that sent it, or None if it is this peer's own. An announcement of a
-        new leader may be accepted only later, after the job's replicas have confirmed it. Raises
-        RefusedError, BadSignature, MembershipError or CodecError if the announcement is invalid.
+        `by` is the neighbour that sent it, or None if it is this peer's own. If the announcement
+        names a new leader, accepting it can be delayed until the job's replicas (the peers that
+        store its log) have confirmed that leader. Raises RefusedError, BadSignature,
+        MembershipError or CodecError if the announcement is invalid.
         """
         job = job_id(announcement.spec.payload)
         spec = self.board.spec(job)
         if spec is None:
-            # The job of a revoked member must still be able to end. If the announcement says that
-            # the job has ended, we therefore check only the signatures of the submitter's
-            # certificates, and ignore revocation and expiry. The same applies to this peer's own
-            # announcements.
+            # A job must be able to end even if its submitter's membership has been revoked. If the
+            # announcement says that the job has ended, we therefore check only the signatures of
+            # the submitter's certificates, and ignore revocation and expiry. We also ignore both
+            # for any announcement that this peer makes itself.
             ending = by is None or announcement.state in FINAL
             check = partial(verify_chain, self.grid, now_s=ANY_TIME) if ending else self.check
             job, spec = open_spec(announcement.spec, check, self.grid)

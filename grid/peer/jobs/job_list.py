@@ -107,8 +107,8 @@ class JobList:
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
             return text
         here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
-        # JSON can't hold lone surrogates, so they are escaped in the same way as for the archive's
-        # index.
+        # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
+        # of job names escapes them in the same way.
         match = text.encode(errors="backslashreplace").decode()
         for elsewhere in (False, True):
             rows = await self._elsewhere(match=match) if elsewhere else list(here.values())

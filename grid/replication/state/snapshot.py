@@ -104,9 +104,10 @@ class _Renumbering:
 def encode_state(job_state: JobState, provisional: Provisional | None = None) -> bytes:
     """Return the snapshot of `job_state`.
 
-    When most copies of the log are unreachable, the remaining copies start a separate history of
-    the job from a snapshot. For such a snapshot, pass `provisional`, which describes the start of
-    that history. The argument is then encoded in place of `job_state.provisional`.
+    When most copies of the log are unreachable, the peers with the remaining copies start a
+    separate history of the job from a snapshot. To make such a snapshot, pass `provisional`, which
+    describes the start of the new history. If given, `provisional` is encoded in place of
+    `job_state.provisional`.
     """
     renumbering = _Renumbering()
     stages = tuple(

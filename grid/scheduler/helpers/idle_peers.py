@@ -15,7 +15,7 @@ from grid.protocol import limits
 
 
 class IdlePeers:
-    """The peers that have no tasks of one job and want some."""
+    """The peers that want to run tasks of one job, but have been given none."""
 
     def __init__(self) -> None:
         self.parked: OrderedDict[PeerId, None] = OrderedDict()
@@ -24,7 +24,9 @@ class IdlePeers:
         """The peers that had nothing to do at their last contact, whether parked or not."""
 
     def add(self, peer: PeerId) -> None:
-        """Park a peer that got no tasks. This may push out the peer that has waited longest."""
+        """Park a peer that got no tasks. If too many are parked, unpark the one that has waited
+        longest.
+        """
         self.parked[peer] = None
         while len(self.parked) > limits.WAITING_THIEVES_MAX:
             self.parked.popitem(last=False)

@@ -28,7 +28,9 @@ from dht.core.identity import PeerId
 from grid.ipc.ranges import Range, RangeSet
 
 MOVE_BYTES_MIN: Final = 1 << 20
-"""Smaller amounts of data are ignored. Moving them is as fast as handing a task to another peer."""
+"""Inputs smaller than this do not affect where a task runs, because moving them is as fast as
+handing the task to another peer.
+"""
 DELAY_S_MAX: Final = 10.0
 """A peer waits for at most this long before it gets a task whose data is elsewhere. The limit is
 needed because the network may be faster than it was measured to be, or the peer with the data may
@@ -56,7 +58,9 @@ class Choice(NamedTuple):
     lo: int
     hi: int
     move_s: float = 0.0
-    """The time that moving the first task's data to a different peer would take."""
+    """The time that it would take to move the first task's data from the chosen peer to another
+    peer.
+    """
 
 
 class _Task(NamedTuple):
@@ -142,8 +146,8 @@ class Locality:
         """Return up to `count` of a stage's queued tasks for a peer, or None if the peer should
         wait.
 
-        `able` holds the peers that can run the stage. `wait_s` is the time that the other peers
-        would need to work through the queue as far as its last task.
+        `able` holds the peers that can run the stage. `wait_s` estimates how long the last queued
+        task would wait before it starts, if only the other peers took tasks.
         """
         stage = self._stages[index]
         near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))

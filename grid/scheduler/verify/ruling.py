@@ -36,12 +36,13 @@ SETTINGS: Final = (
     "it reads its machine's own files, time zone or environment, or changes a global variable"
 )
 DOUBTS: Final = ("", DRIFT, SETTINGS)
-"""The causes of a difference that neither prove a lie nor rule one out.
+"""The causes of a difference that leave open whether a peer has lied.
 
-The empty string means that no cause was found. DRIFT and SETTINGS apply to so many tasks that
-accepting them as excuses would let most lies pass. A peer whose result differs for one of these two
-causes is not quarantined (barred from the owner's jobs). But the job stops trusting the peer, and
-the job fails if it has already used unchecked results from that peer.
+The empty string means that no cause was found. DRIFT means that only floating-point numbers differ,
+possibly through rounding errors. DRIFT and SETTINGS apply to so many tasks that accepting them as
+excuses would let most lies pass. A peer whose result differs for one of these two causes is not
+quarantined (barred from the jobs of this job's owner). But the job stops trusting the peer, and the
+job fails if it has already used unchecked results from that peer.
 """
 
 
@@ -51,7 +52,7 @@ class Vote:
 
     peer: PeerId
     owner: bytes
-    """The owner that `peer` counts as. All votes of one owner count as one."""
+    """The person to whom `peer` is taken to belong. All votes with the same owner count as one."""
     hash: bytes
     item: Any = None
     """The result itself. This module never looks at it."""
@@ -59,7 +60,9 @@ class Vote:
     probed: bool = False
     """True if the worker watched the run for causes of varying results."""
     reads: int = 0
-    """The flags from `READS` for the varying things that a probe saw the task read."""
+    """A bit mask of flags from `READS`. Each flag stands for a source of varying results, such as
+    the clock, that the task read during a probe.
+    """
     local: bool = False
     """True if a probe saw the task read its machine's own files or settings."""
 
@@ -90,8 +93,8 @@ class Ruling(NamedTuple):
     with "" if none was found.
     """
     proven: bool = False
-    """True if the evidence is strong enough to treat a dissenting vote as a lie when it has no
-    innocent explanation.
+    """True if the evidence for the chosen result is so strong that any dissenting vote without an
+    innocent explanation counts as a lie.
     """
 
 

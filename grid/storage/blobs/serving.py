@@ -43,8 +43,9 @@ list. They take at most 16 MiB.
 SWARMS_MAX = 64
 """The number of blobs for which the server remembers the downloading peers."""
 FETCHING_MAX = 64
-"""The number of downloading peers that are remembered for each blob. Each answer names the peers
-that asked most recently, so over time they all learn of each other.
+"""The number of downloading peers that are remembered for each blob. Each answer names only the
+peers that asked most recently. Those change from one answer to the next, so over time all
+downloading peers learn of each other.
 """
 PEERS_NAMED = 8
 """The number of other downloading peers that one answer names."""

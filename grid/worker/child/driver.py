@@ -61,10 +61,10 @@ def main(sock: socket.socket) -> int:
 def _attach(channel: Channel, setup: wire.Setup) -> Session:
     """Create the session, which sends the script's grid calls to the daemon.
 
-    If another machine takes the job over, it runs the script again (a replay). A call whose
-    arguments equal those of a recorded call then gets the recorded result. During a replay, the
-    session therefore also answers the daemon's requests to compare a call's arguments with the
-    recorded ones.
+    If another machine takes the job over, that machine runs the script again (a replay). In a
+    replay, a call gets the result that the earlier run recorded, provided that its arguments equal
+    the recorded ones. The session of a replay therefore also answers the daemon's requests to
+    compare those arguments.
     """
     if not setup.replay:
         return current.attach(channel, setup)

@@ -40,8 +40,8 @@ class Column(NamedTuple):
     compared: str = ""
     """The SQL expression for the column in a WHERE clause.
 
-    It is empty if the database compares the column's values differently from DataFusion. Filters on
-    the column must then not be passed to the database.
+    It is empty if the database and DataFusion (the grid's SQL engine) compare the column's values
+    differently. Filters on such a column must not be passed to the database.
     """
 
 
