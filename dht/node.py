@@ -44,8 +44,8 @@ from dht.supervision import Overseer
 __all__ = ["Contact", "Node", "Unanswered"]
 
 PUBLISHED_MAX = 500
-"""The most records that one node publishes. This is just below the number of records that other
-peers store for any one publisher.
+"""The most records that one node publishes. Other peers limit the number of records that they store
+for each publisher, and this number is just below their limit.
 """
 REPUBLISH_S_MIN = 30.0
 REPUBLISH_TICK_S = 5.0
@@ -111,8 +111,8 @@ class Node:
         self.clock = clock
         self._info = info
         self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
-        """A function that returns a description for one particular requester, or None to use
-        `info`.
+        """A function that takes a requester's id, and returns the description of this peer that the
+        requester should get. If it returns None, `info` is used.
         """
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)
@@ -279,8 +279,8 @@ class Node:
         return protocol.router.get(contact) or contact
 
     def expect(self, chain: Chain) -> None:
-        """Cache a member's certificate chain in advance. Otherwise the member's first datagrams
-        would fall under the rate limit for non-members.
+        """Cache a member's certificate chain before that member contacts this node. Otherwise the
+        member's first datagrams would fall under the rate limit for non-members.
         """
         with suppress(MembershipError):
             self._protocol.introductions.trust.learn(chain, self.clock())
@@ -296,10 +296,12 @@ class Node:
         self._storage.validate(kind, validator)
 
     async def publish(self, record_kind: str, key: bytes, value: bytes, lifetime_s: float) -> int:
-        """Store a record locally and at the peers nearest to `key`, and renew it for `lifetime_s`.
+        """Store a record locally and at the peers nearest to `key`, and keep renewing it until
+        `lifetime_s` has passed.
 
         Return the number of other peers that acknowledged the record, which is 0 in a grid of one
-        peer. Raises `RecordError` if the record is too large or this node publishes too many.
+        peer. Raises `RecordError` if the record is too large or this node publishes too many
+        records.
         """
         protocol = self._protocol
         now_s = self.clock()

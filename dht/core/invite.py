@@ -57,9 +57,9 @@ characters.
 USES_MAX = 256
 """The most machines that can join with one invite.
 
-This limit cannot be raised while peers may run release 871222d. Peers exchange admissions and
-revocations in batches. If one admission contains a grant with more uses, that release discards the
-whole batch, including the revocations.
+This limit cannot be raised while any peer might still run the release of commit 871222d. Peers
+exchange their signed admissions and revocations of members in batches. If one admission contains a
+grant that exceeds this limit, that release discards the whole batch, including the revocations.
 """
 INVITE_LIFETIME_S_MAX = 30 * 86_400
 """The lifetime is limited because an invite is a secret that is easily left in a chat or in a
@@ -175,9 +175,12 @@ class Grant(Struct, frozen=True):
     """An inviter's signed permission for up to `uses` machines to join with `roles`.
 
     `key` is the invite's public key. If `owner` is empty, each new machine becomes its own owner.
-    `chain` is the inviter's certificate chain. The signature does not cover the chain, because the
-    DHT transfers the chain separately. This is safe, since any valid chain for the inviter's key is
-    equivalent.
+    `chain` is the inviter's certificate chain.
+
+    The signature does not cover the chain, because the DHT transfers the chain separately.
+    Substituting another chain cannot change the grant's terms, which are signed. `check_grant`
+    accepts a chain only if it is valid, ends in the key that signed the grant, and entitles that
+    key to offer those terms.
     """
 
     key: Bytes32
@@ -211,8 +214,8 @@ def make_invite(
     """Return a new invite and the grant that must be published for it.
 
     The seed is a secret, so `rng` must be `random.SystemRandom()` outside tests. Raises
-    `MembershipError` if this member may not give these roles or name this owner, and `InviteError`
-    if `uses` is out of range.
+    `MembershipError` if this member is not allowed to give these roles or to name this owner, and
+    `InviteError` if `uses` is out of range.
     """
     if not 1 <= uses <= USES_MAX:
         raise InviteError(f"uses must be between 1 and {USES_MAX}")

@@ -26,8 +26,8 @@ class Tuning:
     longest are pinged first.
     """
     second_miss_after_s: float = 0.8
-    """The pause before a contact that missed a request is tried again. The pause is long enough to
-    outlast a brief Wi-Fi outage.
+    """The pause before a contact that failed to answer a request is tried again. The pause is long
+    enough to outlast a brief Wi-Fi outage.
     """
     discover_s_max: float = 30.0
     """The longest interval between searches for new neighbours. The interval doubles from 1 s."""
@@ -38,8 +38,8 @@ class Tuning:
     contacts. The pause starts at 0.5 s and doubles.
     """
     rebootstrap_s: float = 30.0
-    """The interval at which known addresses that don't answer are tried again, so that the parts of
-    a split grid find each other.
+    """The interval between attempts to reach known addresses that don't answer. These attempts let
+    the parts of a split grid find each other.
     """
     replicate_s: float = 5.0
     """The interval at which a batch of stored records is copied to new neighbours that need

@@ -120,8 +120,8 @@ def discard(*stored: File | Ref[Any]) -> None:
     once, after all tasks that read it have returned. Discarding a part of a file discards the whole
     file.
 
-    Input files are ignored. A call in a task does nothing, because the task might run again and
-    need the data.
+    The job's input files are never discarded. Calling `discard` inside a task does nothing, because
+    the task might run again and need the data.
 
     Raises `TypeError` if an argument is neither a `File` nor a `Ref`. To discard a list of files,
     write `grid.discard(*files)`.

@@ -58,7 +58,9 @@ class Peers:
         self.me = mesh.id
         self.mesh = mesh
         self.may_submit = may_submit
-        """A function that returns whether this peer or a connected peer has the submit role."""
+        """A function that takes a peer's id, and returns whether that peer has the role to submit
+        jobs. It works for the local peer and for connected peers.
+        """
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}

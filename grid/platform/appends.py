@@ -215,8 +215,9 @@ class AppendMonitor:
         with contextlib.suppress(OSError, OverflowError):
             is_openat = _ABI is not None and number == _ABI.openat
             path = _read_path(pid, *(arguments[:2] if is_openat else (_AT_FDCWD, arguments[0])))
-            # Record only a file that is absent or empty. A file with content either existed before
-            # the task, or was already written by an earlier call.
+            # Record only a file that is absent or empty. If the file has content, this call is not
+            # the one that starts it: the file existed before the task, or an earlier call wrote to
+            # it.
             if is_absent_or_empty(path) and (path := os.path.realpath(path)).startswith(root):
                 with open(log, "ab") as file:
                     file.write(os.fsencode(path) + b"\0")

@@ -44,7 +44,7 @@ range at a time, so few chains have more than ten grants.
 """
 CHAIN_BYTES_MAX: Final = 128 << 10
 """The largest total size of a chain's grants. A chain must fit into one message together with the
-tasks' arguments, so tasks with a larger chain are not passed on.
+tasks' arguments, so tasks whose chain exceeds this limit are not passed on.
 """
 LEADERS_MAX: Final = 32
 """The number of past leaders whose grants stay valid. Tasks from an even older leader run again."""
@@ -132,11 +132,12 @@ class GrantTable:
     ) -> None:
         """Follow a chain of grants, and record the tasks that it validly passes to `peer`.
 
-        `is_root(link, stage)` must return whether a leader signed that grant for that stage. Such a
-        grant counts in full. Any other grant counts only for the tasks that its signer holds.
+        `is_root(link, stage)` must return whether a leader signed that grant for that stage. All
+        tasks in such a grant are valid. In any other grant, a task is valid only if the signer was
+        itself granted that task.
         """
-        # Grants to intermediate peers go into a temporary table. Otherwise a sender could fill this
-        # table with peers that it has invented.
+        # Grants to intermediate peers go into a temporary table. Otherwise a sender could fill the
+        # permanent table, `self`, with peers that the sender has invented.
         passed = GrantTable()
         for link in links:
             for stage, lo, hi in link.grant.works:
@@ -216,10 +217,12 @@ class HeldChains:
         """Return one chain, as proof to another peer that this peer works on the job.
 
         A chain is useless as proof if the leader that started it died before the job's log recorded
-        that leader. The choice is therefore random, so that repeated attempts find a valid chain.
+        its leadership. The chain is therefore chosen at random, so that repeated attempts find a
+        valid one.
 
-        If this peer holds no tasks, return the latest chain. This peer may still need the proof,
-        because a task that was reassigned to another peer may still be running here.
+        If this peer holds no tasks, return the chain that it received last. This peer may still
+        need a proof, because a task may still be running here after it was reassigned to another
+        peer.
         """
         links = rng.choice(self._chains) if self._chains else self._latest
         return tuple(link.signed for link in links)

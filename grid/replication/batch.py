@@ -33,15 +33,18 @@ long as an fsync plus a network round trip.
 PATIENCE_S: Final = 0.1
 """The maximum delay of a patient event, such as a task's result.
 
-If the leader dies, the results that its own workers produced during this time are lost. The benefit
-of the delay is that there are fewer entries, so the other members spend less time on messages and
-fsyncs and more on their tasks.
+The delay has a cost: if the leader dies, the results from its own workers that are still queued are
+lost. The benefit is that there are fewer entries, so the other members spend less time on messages
+and fsyncs and more on their tasks.
 """
 BATCH_BYTES: Final = 256 << 10
-"""The maximum size of the events in one entry. A larger event gets an entry of its own."""
+"""The maximum total size of the events that share one entry. An event that exceeds this size gets
+an entry of its own.
+"""
 BATCH_EVENTS: Final = 64
 """The maximum number of events in one entry. It is limited because a member applies a whole entry
-without yielding. A full entry blocks the member's process for a few tenths of a millisecond.
+without yielding to its event loop. A full entry blocks the member's process for a few tenths of a
+millisecond.
 """
 PENDING_BYTES_MAX: Final = 8 << 20
 """The size of the uncommitted events above which `Replica.room` makes its callers wait."""

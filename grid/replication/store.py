@@ -78,9 +78,9 @@ class ReplicaStore:
     def set_aside(self, place: Path, reason: str) -> Path:
         """Move an unreadable journal to a folder from which it is not loaded. Return the new path.
 
-        Without a journal, the job's description and output would be deleted as leftovers. They are
-        therefore moved too, unless the job has ended or another branch still needs them. Raises
-        OSError.
+        If only the journal were moved, the job's description and output would later be deleted as
+        leftovers. They are therefore moved too, unless the job has ended or another branch still
+        needs them. Raises OSError.
         """
         job = place.parent
         in_use = (job / "outcome").exists() or any(other != place for other in job.glob("raft-*"))

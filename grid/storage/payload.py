@@ -36,8 +36,8 @@ READ_BYTES_MAX = capacity.physical_bytes() // 2
 SPARSE_BYTES_MAX = 1 << 30
 """The size above which a sandboxed job's file is rejected if it is sparse (has holes).
 
-A huge sparse file costs the job nothing, but reading it costs the peer memory and time. Smaller
-files are allowed to have holes, because some file systems store runs of zeros that way.
+A huge sparse file costs the job nothing, but reading it costs the peer memory and time. Files up to
+this size are allowed to have holes, because some file systems store runs of zeros as holes.
 """
 
 
@@ -79,8 +79,9 @@ class SharedFile(SpoolFile):
         self._fd = memory.open_shared(path, SHARED_BYTES_MAX, pid)
         super().__init__(memory.shared_path(self._fd), owned=False)
         self.name = self.path if pid is None else path
-        """The path under which workers open the block. It differs from `path` in a sandbox, where
-        workers cannot see the peer's descriptors.
+        """The path under which workers open the block. Outside a sandbox it equals `self.path`,
+        which refers to the peer's descriptor. Workers in a sandbox cannot see the peer's
+        descriptors, so they use the path that the sharing process gave.
         """
         self.size = os.fstat(self._fd).st_size
         self._released = released
@@ -252,8 +253,8 @@ class Spool:
     def unlink(self, path: str) -> None:
         """Delete a spool file that a process has finished reading.
 
-        We don't check that the process was given this file. A process that names the wrong file of
-        the spool can break only its own job.
+        We don't check that the process was given this file. The spool holds the files of only one
+        job, so a process that names the wrong file can break only its own job.
         """
         with suppress(OSError):
             os.unlink(self.folder / name_of(path))

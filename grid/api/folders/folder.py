@@ -117,7 +117,8 @@ class Folder:
     def touched(self) -> bool:
         """Return True if a task may have changed a file since the last `take`.
 
-        A pending report about a write outside the job's folder also counts.
+        Also return True if a task wrote outside the job's folder, and that write has yet to be
+        reported.
         """
         return (
             self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
@@ -135,9 +136,13 @@ class Folder:
     def take(self) -> list[Change]:
         """Return the changes since the last `take`, and undo them in this copy.
 
-        Files that are still open for writing are reported, but not reset. The changes are in an
-        order in which they can be applied: first removals, then folders and links, then files by
-        modification time, and last the folder modes that deny access to the owner.
+        Files that are still open for writing are reported, but not reset. The changes are listed in
+        an order in which they can be applied:
+
+        1. Removals.
+        2. Folders and links.
+        3. Files, by modification time.
+        4. Folder permissions that deny access to the folder's owner.
         """
         self.copy.poll()
         events, self.copy.since_task = self.copy.since_task, {}
@@ -235,11 +240,13 @@ class Folder:
         return Change(name, EDIT, state.mode, data, before)
 
     def _compared(self, change: Change, sure: bool) -> Change:
-        """Refine an EDIT change by comparing its data with the file's restored contents.
+        """Refine an EDIT change (a change in place) by comparing its data with the file's contents
+        from before the task. The caller must have restored those contents on disk.
 
         `sure` means that the task is known to have changed the file in place. Otherwise the change
         may turn out to be an append or a complete rewrite. A change that remains an EDIT gets the
-        digest of the old contents, with which the caller detects conflicts.
+        digest of the old contents. The process that receives the task's result uses that digest to
+        detect conflicts.
         """
         path = self.copy.path(change.name)
         if not os.path.isfile(path):
@@ -313,8 +320,8 @@ class Folder:
         if layers == self._layers:
             return
         self.copy.poll()
-        # Imports may have written files since the last task. A module is imported only once, so
-        # keep those files for later tasks.
+        # A module may have written files while it was imported, after the last task. The module
+        # won't be imported again to recreate those files, so keep them for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
         common = 0
@@ -365,7 +372,8 @@ class Folder:
         for change in layer:
             changes.make(self.copy.root, change)
         for change in layer:
-            # Don't examine the path of a removed name, because a link may have replaced its folder.
+            # Don't examine the path of a removed file. A link may have replaced its parent folder,
+            # and the path would then lead to an unrelated file.
             if self._layered[change.name][-1].kind == REMOVED:
                 self._base.pop(change.name, None)
             else:
@@ -412,8 +420,9 @@ class Folder:
                     names = self._deferred_names(getattr(error, "filename", None))
                     if not names:
                         raise
-                # Discard the failed attempt's changes. No other task's changes are among them,
-                # because the folder is checked after every task while files are deferred.
+                # Discard the failed attempt's changes. No other task's changes are among them: as
+                # long as any file is deferred, the worker collects the changes after every single
+                # task.
                 self.take()
                 self._fetch(names)
 
@@ -503,7 +512,7 @@ def begin(root: str, base_snapshot: str, worker: bool) -> None:
 
 
 def report_removed(beside: str) -> None:
-    """Warn that the files which the script has removed still exist in the user's folder.
+    """Warn that files which the script removed from its own copy still exist in the user's folder.
 
     This runs when the script ends. Paths are shown relative to the folder `beside`.
     """

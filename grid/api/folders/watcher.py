@@ -31,8 +31,8 @@ from grid.platform.notifications import (
 READ_FIRST: Final = 1 << 16
 """An extra bit in a file's event mask, which means that the file's first event was a read."""
 FOLDERS: Final = ""
-"""A special name in the result of `Watch.take`. It means that anything may have changed, usually
-because events were missed.
+"""A special key in the result of `Watch.take`. Its presence means that any file or folder may have
+changed, usually because events were missed.
 """
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """The events of completed changes. Writes to a file that is still open are not included."""
@@ -85,7 +85,9 @@ class Watch:
         return not (self.elsewhere or self._unwatched) and self._events.quiet()
 
     def take(self) -> dict[str, int]:
-        """Return the combined event mask of each relative name since the last `take`."""
+        """Return the events since the last `take`. Each key is a path relative to the root, and its
+        value is the bitwise OR of that path's event masks.
+        """
         missed = not self._events.active
         found: dict[str, int] = {FOLDERS: 0} if missed else {}
         for number, mask, name in self._events.take():

@@ -38,9 +38,9 @@ class ClassTable:
         too, so `pickle_value` tries cloudpickle first.
         """
         self.saw_instances = False
-        """True if the previous value held more than built-in data. The next value could then
-        contain an exception, so `pickle_value` skips the fastest pickler, which would lose parts of
-        an exception.
+        """True if the previous value held objects other than built-in data. The next value probably
+        does too, and one of its objects could be an exception. `pickle_value` therefore skips the
+        fastest pickler, which would lose parts of an exception.
         """
         self._capture: Callable[[type], Any] | None = None
         self._watched: list[tuple[type, Any]] = []

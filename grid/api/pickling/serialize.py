@@ -88,8 +88,8 @@ class SegmentWriter:
         pickled together are counted only after `flush`.
         """
         self.reads: list[Read] = []
-        """The large parts of blobs (stored files) that the segment's tasks will read, each with the
-        position of the task's item.
+        """The reads of at least READ_BYTES_MIN that the segment's tasks will make from blobs
+        (stored files). Each entry starts with the position of the task's item in the segment.
         """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
@@ -423,8 +423,9 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
 def dump_exception(error: BaseException | None, files: list[Any] | None = None) -> bytes:
     """Return a segment that holds a task's exception and the task's file changes, `files`.
 
-    The exception must fit into EXCEPTION_BYTES_MAX and must load again as the same type. If it does
-    not, two more attempts replace its unpicklable and large attributes with placeholders. If those
+    The pickled exception must fit into EXCEPTION_BYTES_MAX, and unpickling it must give an
+    exception of the original type. If either check fails, up to two more attempts are made, in
+    which attributes that are large or can't be pickled are replaced with placeholders. If those
     attempts fail too, the segment holds None instead of the exception. If there is neither a usable
     exception nor a file change, the result is b"".
     """

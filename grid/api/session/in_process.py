@@ -114,8 +114,9 @@ class InProcess(Session):
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
-        """A stage number and a count of calls so far, for each function name and calling task. A
-        stage is a numbered group of calls: one map, or the submitted calls of one function.
+        """Maps a function's name and the task that submits it to a stage number and the count of
+        calls so far. A stage is a numbered group of calls: one map, or the submitted calls of one
+        function.
         """
         self._maps: dict[InProcessMap, None] = {}
 
@@ -161,8 +162,8 @@ class InProcess(Session):
         iterables: tuple[Iterable[Any], ...],
         safe: bool,
     ) -> Any:
-        """Return a map whose calls run later. If `safe` is true, it yields exceptions as
-        results.
+        """Return a map whose calls run later. If `safe` is true, the map yields a call's exception
+        as that call's result, instead of raising it.
         """
         opened = InProcessMap(self, next(self._numbers), function, options, iterables, safe)
         self._maps[opened] = None
@@ -178,8 +179,8 @@ class InProcess(Session):
     ) -> Any:
         """Call `function` on a copy of the arguments in `writer`, and return a copy of the result.
 
-        A call that raises is retried as `options` specify, and its last exception is raised. Raises
-        UnpicklableResult if the result can't be pickled.
+        A call that raises an exception is retried as `options` specify. If every attempt fails, the
+        last exception is raised. Raises UnpicklableResult if the result can't be pickled.
         """
         data = b"".join(writer.finish()[0])
         retries = self._retries if options.retries is None else options.retries

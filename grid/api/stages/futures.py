@@ -66,7 +66,9 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     call = -1
     """The number of the future's call among all `map` and `submit` calls of this process."""
     index = -1
-    """The index of the future's task in its stage, which is its group of submitted calls."""
+    """The index of the future's task in its stage. A stage is a group of submitted calls of one
+    function.
+    """
     on_settled: Callable[[Any], None] | None = None
     """An internal hook that is called when the future is settled. It must not block, because the
     thread that reads all results may call it.
@@ -159,9 +161,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         if self._state != FINISHED:
             super().exception(timeout)
         if self._condition._is_owned():  # type: ignore[attr-defined]
-            # The caller is `concurrent.futures.wait`, which holds the locks of all its futures.
-            # Unpickling could wait for the reader thread, which may need those locks. `wait` only
-            # checks whether there is an error, so a placeholder is enough.
+            # This thread already holds the future's lock, so the caller is
+            # `concurrent.futures.wait`, which holds the locks of all its futures. Unpickling could
+            # deadlock: it may wait for the thread that reads results, and that thread may need
+            # those locks. `wait` only checks whether there is an error, so a placeholder is enough.
             outcome = self._outcome
             return (
                 TaskError("the task failed")

@@ -75,8 +75,8 @@ class SubmitStage(Stage):
         return not self._futures
 
     def classes_changed(self) -> bool:
-        """Return whether the class of an earlier argument has changed, which requires a new
-        stage.
+        """Return whether the script has modified a class that an earlier call's arguments use. This
+        stage keeps the class as it was first pickled, so further calls then need a new stage.
         """
         return self._table.changed()
 
@@ -149,8 +149,9 @@ class SubmitStage(Stage):
         self._complete(range(lo, hi), CANCELLED)
 
     def _arrive_files(self, lo: int, hi: int, data: wire.Buffer, skip: int) -> Outcome | None:
-        """Write the files of the tasks [lo, hi). If that fails, return the error for their
-        futures.
+        """Apply the file changes that arrived with the results of the tasks [lo, hi).
+
+        Return None on success. On failure, return the error that those tasks' futures should get.
         """
         try:
             for position, found in serialize.files_in(data).items():

@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
 
 CLOSING_S: Final = 8.0
-"""If a job has only just ended, "forget" waits this long for the job's log to close. The wait is
-shorter than the sender's timeout, so that the sender still gets a reply.
+"""If a job has only just ended, the receiver of "forget" waits up to this long for the job's log to
+close. The wait is shorter than the sender's timeout, so that the sender still gets a reply.
 """
 MACHINES_ASKED_MAX: Final = 64
 """The maximum number of machines that are asked to forget a job. The job's replicas (the machines
@@ -54,7 +54,9 @@ class OwnerRequests:
     membership: Membership
     nursery: Nursery
     _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
-    """The ids of the blobs (stored files) that a command has yet to download, for each job."""
+    """For each job, the ids of the blobs (stored files) that a user's `grid` command has yet to
+    download.
+    """
 
     # ---- asking ----
 
@@ -127,7 +129,7 @@ class OwnerRequests:
         return hello is not None and features.FORGET in hello.features
 
     def result_sent(self, job: JobId, files: Iterable[dict[str, Any]]) -> None:
-        """Record that a command has received a job's outcome, which lists `files`.
+        """Record that a user's `grid` command has received a job's outcome, which lists `files`.
 
         The job counts as fetched once the command has also downloaded those files.
         """

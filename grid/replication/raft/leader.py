@@ -89,10 +89,10 @@ class LeaderRole(RaftBase):
         """Return the time at which this leader's lease ends, or -inf if this member is not the
         leader.
 
-        The lease lasts for one election timeout, counted from when the leader sent the latest
-        message that a majority has answered. The lease only makes a leader step down in time.
-        Unlike in some Raft implementations, it is never used to serve reads without asking a
-        majority.
+        The lease lasts for one election timeout. It starts at the time when the leader sent the
+        latest message that a majority has answered. Its only purpose is to make a leader that has
+        lost its majority step down promptly. Unlike in some Raft implementations, the lease is
+        never used to serve reads without asking a majority.
         """
         if self.role is not Role.LEADER:
             return -math.inf
@@ -112,10 +112,11 @@ class LeaderRole(RaftBase):
             self._become_follower(self.term, None, Why.LOST_QUORUM)
 
     def _resign(self, among: tuple[bytes, ...] = ()) -> None:
-        """Step down, and ask the voter with the longest log to start an election at once (3.10).
+        """Step down, and ask the voter whose log is most up to date to start an election at once
+        (3.10).
 
-        If `among` is not empty, only voters on those peers are considered. If the successor cannot
-        win, an ordinary election follows after the timeout.
+        If `among` is not empty, it lists the ids of the peers (machines) whose voters may be
+        chosen. If the chosen voter cannot win, an ordinary election follows after the timeout.
         """
         if self.role is not Role.LEADER:
             return
@@ -360,7 +361,8 @@ class LeaderRole(RaftBase):
         return self.commit >= self._noop_index
 
     def caught_up(self, node: NodeId) -> bool:
-        """Return whether a learner is responsive and close enough to the end of the log to vote.
+        """Return whether a learner (a member without a vote) can be promoted to a voter. It must be
+        responsive, and its log must be nearly up to date.
 
         Promoting a learner that is far behind could delay commits until it has caught up (4.2.1).
         """

@@ -49,8 +49,9 @@ class InputTree:
         self.manifest = manifest
         self.folder = folder
         self.room_bytes = math.inf
-        """The number of bytes that may still be extracted. A limit is needed because a manifest can
-        list any number of files that all refer to the same bytes of a pack.
+        """The number of bytes that may still be extracted. A manifest can list any number of files
+        that all refer to the same bytes of a pack, so without a limit a small pack could fill the
+        disk.
         """
         self._store = store
         self._blobs = blobs

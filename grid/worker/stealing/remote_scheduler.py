@@ -67,8 +67,8 @@ if TYPE_CHECKING:
 RESENT_MAX: Final = 4
 """The most batches of results that are resent at once to a silent leader, oldest first."""
 STORED_BLOBS_MAX: Final = 4_096
-"""The most blobs (files that tasks stored here) that are reported to a new leader. The most recent
-ones are kept.
+"""The most blobs (files that tasks stored here) that are reported to a new leader. If there are
+more, only the most recent ones are reported.
 """
 
 
@@ -135,8 +135,8 @@ class RemoteScheduler:
     def follow(self, leader: PeerId, branch: bytes, epoch: int) -> None:
         """Switch to a new leader, or to a new epoch (term) of the same leader. Tasks keep running.
 
-        `branch` names the leader's history of the job. A job can have several after a network
-        split.
+        `branch` names the history of the job that this leader continues. After a network split, a
+        job can have several histories.
         """
         if (leader, branch, epoch) == (self.leader, self.branch, self.epoch):
             return
@@ -175,7 +175,9 @@ class RemoteScheduler:
             self._post(message)
 
     def disconnected(self) -> None:
-        """Kill the workers with nested calls, because the leader's connection has ended."""
+        """Kill the workers whose tasks made nested calls. The connection to the leader has ended,
+        so messages about those calls may have been lost.
+        """
         for worker in list(self.runner.workers):
             if worker.has_nested_calls:
                 worker.end("dropped")
@@ -305,7 +307,9 @@ class RemoteScheduler:
         return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
-        """Handle a message about this job. Raises RefusedError if `peer` may not send it."""
+        """Handle a message about this job. Raises RefusedError if `peer` is not allowed to send
+        it.
+        """
         if isinstance(message, GrantTaken):
             if message.declined:
                 self.granter.declined(peer, message.number)
@@ -440,7 +444,7 @@ class RemoteScheduler:
 
     def _send_prints(self) -> None:
         """Send the tasks' printed output. Call this before sending their results, because the last
-        result may end the job, and later output would be lost.
+        result may end the job, and output that arrives after that would be lost.
         """
         if self._prints or self._print_dropped:
             self._post(Printed(self.job, tuple(self._prints), self._print_dropped))

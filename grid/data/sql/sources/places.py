@@ -114,7 +114,9 @@ def refuse_password(text: str) -> None:
 
 
 def matches_here(pattern: str) -> bool:
-    """Return whether `pattern` matches anything on this machine, or in `grid://` if it is a URL."""
+    """Return whether the glob `pattern` matches anything. A `grid://` URL is looked up in the
+    grid's shared file system, and any other pattern on this machine.
+    """
     return bool(fs.glob(pattern) if fs.is_url(pattern) else next(glob.iglob(pattern), None))
 
 
