@@ -78,7 +78,7 @@ def _parts(kind: Any) -> list[Any]:
 
 def _is_simple(word: Any, number: bool, low: float | None, high: float | None) -> bool:
     if not isinstance(word, str):
-        # A value that is not a string is the parameter's default.
+        # Values from the command line are strings, so any other value is the parameter's default.
         return isinstance(word, (int, Path)) and not isinstance(word, bool)
     if not number:
         return True

@@ -298,8 +298,8 @@ def _checked_shares(texts: list[str]) -> tuple[str, ...]:
 def _checked_keep(text: str) -> float:
     """Parse `--keep` into seconds, and require a unit.
 
-    Other options read a bare number as seconds. Here, a user who meant 30 days would lose results
-    after 30 seconds.
+    Other options read a bare number as seconds. If `--keep` did so too, a user who typed 30 and
+    meant days would lose results after 30 seconds.
     """
     keep_s = parse_duration(text)
     if text.strip()[-1].isdigit():
@@ -406,7 +406,7 @@ class Report:
     """Prints the events of a running peer. An instance is the callback for those events.
 
     The command with which another machine can join goes to stdout. Log entries go to stderr with a
-    timestamp. If `live` is true, an overview of the grid stays below them.
+    timestamp. If `live` is true, an overview of the grid stays on the screen below the log entries.
     """
 
     def __init__(self, live: bool) -> None:

@@ -4,9 +4,9 @@ The command generates a two-line script that runs the query, and submits it as a
 query's packages and files are therefore sent in the same way as for any script. If this machine has
 not joined a grid, the script runs locally, as with `grid run`.
 
-The script writes the result to a file, because everything that a job prints is stored in the job's
-replicated log. The command copies that file to stdout or to the output file only if the query
-succeeded.
+Everything that a job prints is stored in the job's log, which is copied to other machines. To keep
+the result out of that log, the script writes the result to a file. The command copies that file to
+stdout or to the output file only if the query succeeded.
 """
 
 from __future__ import annotations

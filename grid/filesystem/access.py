@@ -1,8 +1,8 @@
 """Decides which peer may make which request to the `grid://` file system.
 
 The file names are kept in the catalogue, a table that several peers replicate with Raft. A member
-of the grid either has the role to submit jobs, or is only a worker. `node.py` checks every incoming
-request against RULES, and a request without a rule is refused.
+of the grid is either a submitter, which may submit jobs, or a worker, which may not. `node.py`
+checks every incoming request against RULES, and a request without a rule is refused.
 
 Members of any role store files and replicate the catalogue. Otherwise a grid of one laptop and some
 workers would lose its files whenever the laptop is closed. A worker can therefore become the
@@ -65,8 +65,9 @@ RULES: Final[dict[type, Who]] = {
     # A Commit request carries one of the following operations, and that operation's rule applies.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
-    # Any member may request a merge, because a worker's merge cannot destroy files: the files that
-    # it removes or replaces are kept in `lost+found`.
+    # A merge adds a catalogue that was started separately to this one. Any member may request a
+    # merge, because a worker's merge cannot destroy files: the files that it removes or replaces
+    # are kept in `lost+found`.
     events.Merge: Who.MEMBER,
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,
@@ -115,8 +116,9 @@ class FileAccess:
         """Return the level of trust for a catalogue that `peer` asks to merge into ours.
 
         A peer starts a separate catalogue only after it has been cut off from the leader for
-        ALONE_S. If a worker was in contact with this leader within that time, its catalogue can't
-        be genuine, so this method raises NoAnswer.
+        ALONE_S. This method runs on the leader. If `peer` is a worker that was in contact with the
+        leader within that time, the worker's catalogue can't be genuine, so the method raises
+        NoAnswer.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER
@@ -132,8 +134,8 @@ class FileAccess:
 
 
 def _changes_views(what: object) -> bool:
-    """Return whether an operation touches the root or the folder of SQL views, which only
-    submitters may change.
+    """Return whether an operation changes the root folder itself, or the folder of SQL views or its
+    contents. Only submitters may make such changes.
     """
     match what:
         case events.Write(files):

@@ -40,7 +40,7 @@ def asks(sources: Iterable[Path]) -> bool:
 def unsent(
     folders: Iterable[Path], sent: Iterable[str], known: Container[str]
 ) -> tuple[list[str], list[Path]]:
-    """Scan `folders`, and return the paths that are not sent and the folders that are empty.
+    """Scan `folders`, and return two lists: the paths that are not sent, and the empty folders.
 
     All paths are absolute. A returned path that ends in "/" is a folder whose content was not
     listed. `sent` holds the files and folders that the job includes. `known` holds paths to skip,

@@ -9,7 +9,9 @@ A peer is the daemon on one machine, and a job is a submitted script. The messag
 - A *replica* is one peer's copy of the job's log, which is replicated with Raft. Its *incarnation*
   is a random number that distinguishes it from earlier replicas on the same peer.
 - A *branch* is one version of that log. If most replicas are unreachable, the remaining replicas
-  continue the job on a new branch, which is a *descendant* of the old branch.
+  continue the job on a new branch, which is a *descendant* of the old branch. The new branch
+  withholds the job's output from users until the branch is *confirmed*. That happens when most of
+  the old branch's voting replicas have joined it, or after the job's `--alone-after` time.
 - A *blob* is a stored file that is named by its hash.
 
 A message described as a request gets a reply; all others are one-way. A field named `job` holds the
@@ -281,8 +283,9 @@ class Accepted(Message, tag=21, frozen=True):
     """The leader's acknowledgement of a helper's `Completed` messages.
 
     It covers all batches up to and including `number`, and the helper may then discard them. A
-    helper numbers its batches separately in each of its sessions. `session` is copied from the
-    batches, and says which session `number` refers to.
+    session is a series of batches that the helper numbers from 1. The helper starts a new session
+    when it restarts, when it returns to a job that it had left, or when the leader changes.
+    `session` is copied from the batches, and says which session `number` refers to.
     """
 
     job: bytes
@@ -413,8 +416,8 @@ class Question(msgspec.Struct, frozen=True):
     replica: bool = False
     """True if a replica may answer although it is not the leader."""
     held: bool = False
-    """True to include output that users may not see yet. A replica sets this to fill gaps in its
-    own copy of the output.
+    """True to include output that is withheld from users because its branch is not confirmed yet. A
+    replica sets this to fill gaps in its own copy of the output.
     """
     force: bool = False
     """True if an admin asks to cancel another user's job (`grid cancel --force`)."""
@@ -593,13 +596,13 @@ class Surveyed(Message, tag=55, frozen=True):
     """True if the sender knows that the job has ended."""
     overtaken: bool = False
     """True if the sender has moved to a descendant of this branch, and that descendant is
-    confirmed. A branch is confirmed once its output may be shown to users.
+    confirmed. Users may have seen the descendant's output, so the old branch must not resume.
     """
     leader: bytes = b""
     """The id of the leader that the replica follows, or b""."""
     steady: bool = False
     """True if the job is running normally on this branch. It is False if the branch has recently
-    been without a leader for long enough to justify a new branch.
+    had no leader for so long that its replicas could have started a new branch.
     """
 
 

@@ -1,10 +1,11 @@
-"""Serves a process that makes calls, which is either the script or a task that calls `map` itself.
+"""Serves a process that starts tasks. That process is either the job's script, or a task that
+itself calls `map`.
 
-We call such a process a *producer*, because it produces tasks. The job's leader keeps one
-`Producer` object for each. The process sends frames (`grid.ipc.wire`) that define functions, open
-*stages* and send *pages*. A stage is the set of tasks of one `map`, or the submitted calls of one
-function. A page consists of *segments*, each of which holds the pickled arguments of consecutive
-tasks.
+We call such a process a *producer*, because it produces tasks. The job's leader (the peer that runs
+the script) keeps one `Producer` object for each such process. The process sends frames
+(`grid.ipc.wire`) that define functions, open *stages* and send *pages*. A stage is the set of tasks
+of one `map`, or the submitted calls of one function. A page consists of *segments*, each of which
+holds the pickled arguments of consecutive tasks.
 
 The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
 scheduler, and sends the results back.
@@ -281,8 +282,8 @@ class Producer:
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the script which tasks have equal arguments in the segments `old` and `new`. Return
-        False if the script can't be asked.
+        """Ask the script which tasks have the same arguments in the segment `old` as in the segment
+        `new`. Return False if the script can't be asked.
         """
         if self.closed or self._nested:
             return False

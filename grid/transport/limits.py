@@ -74,8 +74,9 @@ When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False
 queue is full, the connection stops reading.
 """
 UNREPORTED_LINKS_MAX: Final = 8
-"""The limit on one peer's connections that are either still open, or closed without the daemon's
-handler having been notified yet. Further connections from that peer are refused.
+"""The most control connections (those for messages, not blobs) with one peer. A closed connection
+still counts until the transport has reported its messages and its end to the rest of the daemon. At
+the limit, further connections from that peer are refused.
 """
 REQUESTS_RUNNING_MAX: Final = 64
 """The most requests from one peer that are handled concurrently."""
@@ -105,12 +106,14 @@ HANDSHAKES_OF_ALL: Final = (250.0, 512)
 cost about a quarter of a core.
 """
 OPENING_BYTES: Final = 1_200
-"""The size of the padding in a handshake's first message. The answer must not be longer than the
-first message, so the padding makes room for an answer with a few certificates.
+"""The size of the padding in a handshake's first message. An attacker must not receive more bytes
+than it sent, so the other side does not send an answer that is longer than what it has received.
+This padding allows an answer with a few certificates.
 """
 JOINS_MAX: Final = 128
 """The most machines that are being admitted concurrently. A much lower limit applies to machines
-whose invite this peer must first look up, so they cannot crowd out machines with known invites.
+whose invite this peer must first look up in the DHT. That keeps them from crowding out the machines
+whose invites this peer already knows.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25

@@ -43,7 +43,9 @@ class Remote:
         self.up = trio.lowlevel.ParkingLot()
         """The tasks that are waiting for a control link."""
         self.unreported_links: deque[Link] = deque()
-        """The closed control links that the mesh has yet to report to its handler, oldest first."""
+        """The control links, open or closed, whose end the mesh has not yet reported to the rest of
+        the daemon, oldest first.
+        """
         self.dial: Dial | None = None
         self.wanted = False
         """True if the mesh must keep this peer connected."""

@@ -1,5 +1,5 @@
-"""Detects changes to the objects that a function or class uses, made after it was sent to the
-workers.
+"""Detects whether the objects that a function or class uses have changed since that function or
+class was sent to the workers.
 
 `grid.submit` sends a function once for a whole series of calls, together with the globals, closure
 variables, defaults and classes that it uses. These are the function's captures. If the script
@@ -102,8 +102,8 @@ class Captures:
         ]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
         self.closed = purity.is_closed(thing, pickler.by_value)
-        """True if a call with scalar arguments can reach nothing but the captures (see
-        `purity.py`).
+        """True if the callable is proven to use nothing but its arguments and its captures,
+        provided that the arguments are scalars. For example, it can't open files. See `purity.py`.
         """
         self._data = list(data.values())
         """The captured values that can change in place, each with a description for the warning."""

@@ -51,8 +51,8 @@ _LOOPS: Final = (
 )
 
 VALUE: Final = "value"
-"""An ordinary read of a variable. This and the following constants are the ways in which a name can
-be read.
+"""An ordinary read of a variable. Each constant from `VALUE` to `TEXT` stands for one way in which
+a name can be read.
 """
 ATTRIBUTE: Final = "attribute"
 """The name is read as an attribute, as in `x.name`."""

@@ -13,8 +13,8 @@ them. See `grid.api.session.process_state`. The rules are:
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
 
-`import grid` loads this file in order to observe imports, so this file must not import anything
-whose loading a script would notice.
+`import grid` loads this file in order to observe imports, so every script loads whatever this file
+imports. Its top-level imports must therefore be fast and must have no side effects on the script.
 """
 
 from __future__ import annotations
@@ -183,7 +183,9 @@ class Modules:
         self._sources: dict[str, bytes] = {}
         """The source code of each module that a worker's current caller has reloaded."""
         self._originals: dict[str, dict[str, Any]] = {}
-        """The attributes that each module had here before a caller's source code was run in it."""
+        """The attributes that each module had in this worker before a caller's source code was run
+        in that module.
+        """
 
     def note(self, module: types.ModuleType) -> None:
         """Take a snapshot of a module that was just imported or reloaded, if it is the job's own.
@@ -255,6 +257,7 @@ class Modules:
         try:
             return cloud_dumps((changes, sources))
         except Exception:
+            # `can_send` completes this sentence with "can't be sent" and the error.
             warning = (
                 "tasks see {}.{} as it was when its module was imported, because its new value"
             )

@@ -1,7 +1,7 @@
 """`grid.sql`, which takes a query from its text to its result. This code runs in the user's script.
 
-It turns the tables into Parquet files, has a task plan the query, and then runs the plan's stages.
-A stage is a part of the plan whose tasks are independent of each other.
+It turns the tables into Parquet files, submits one task that plans the query, and then runs the
+plan's stages. A stage is a part of the plan whose tasks are independent of each other.
 
 A script that is restarted after a failure can reuse only the results of identical calls. The tasks
 submitted here therefore depend only on the query, its files and the results of earlier tasks.

@@ -1,9 +1,9 @@
 """An append-only file with one line per job, which the archive uses to list ended jobs quickly.
 
-The archive has two such files: one for the jobs that it keeps, and one for those that it has
-removed. A line has three fields, separated by tabs: a checksum, the job's `Entry` as JSON, and
-further details as JSON. Only the small `Entry` stays in memory. The details are read from the file
-when they are needed.
+The archive is this machine's store of ended jobs. It has two index files: one for the jobs that it
+keeps, and one for the jobs that it has removed. A line has three fields, separated by tabs: a
+checksum, the job's `Entry` as JSON, and further details as JSON. Only the small `Entry` stays in
+memory. The details are read from the file when they are needed.
 
 If a job has several lines, the last one is used. A line with a wrong checksum is skipped, so damage
 loses only the lines that it touches. The file is rewritten once most of its lines are outdated.

@@ -3,8 +3,8 @@
 With `--verify`, several machines run the same task and sign the hash of their results. If one
 machine disagrees with the others, the job's leader (the peer that runs its script) acts as the
 judge: it signs a verdict that contains the conflicting signatures. The signed verdict is the
-*evidence*. A *finding* is the conclusion from it, that a peer has returned a wrong result (see
-`grid.protocol.evidence`).
+*evidence*. A *finding* is what the evidence proves: that a certain peer has returned a wrong result
+(see `grid.protocol.evidence`).
 
 Each peer verifies new evidence, forwards it once to its connected peers, and saves it so that it
 survives a restart. A finding expires after a fixed time.
@@ -33,8 +33,9 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""The most findings that are kept for the jobs of this peer's owner. The same limit applies to the
-jobs of all other owners combined. In total, the findings typically take 100 KB, and at most 2.5 MB.
+"""The most findings that are kept for the jobs of this peer's owner. Equally many more are kept for
+the jobs of all other owners combined. In total, the findings typically take 100 KB, and at most 2.5
+MB.
 """
 log = logging.getLogger(__name__)
 

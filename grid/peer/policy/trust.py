@@ -7,9 +7,9 @@ announces to others.
 
 - A name or an id prefix is resolved once, when the user types it. Only the full id is used
   afterwards.
-- An admin can sign a certificate that names any owner, so the certificate alone does not justify
-  trust. Machines of the same owner are therefore trusted automatically only after this machine has
-  made or used an invite with `--same-owner`.
+- A machine's certificate names its owner, but an admin can sign a certificate with any owner in it.
+  The certificate alone does not justify trust. Machines of the same owner are therefore
+  trusted automatically only after this machine has made or used an invite with `--same-owner`.
 - The list applies to one grid. If its file is damaged, no machine is trusted.
 """
 

@@ -1,8 +1,8 @@
 """A peer's table of the grid's jobs, with the latest announcement of each.
 
 The peer that leads a job regularly announces the job's state, and peers forward announcements to
-each other. The table is used to find jobs that have work, and peers to ask about a job. The caller
-must verify an announcement before it is stored here.
+each other. The table is used to find the jobs that have work, and to find out which peers can
+answer questions about a job. The caller must verify an announcement before it is stored here.
 
 After a network partition, a job may have several histories, called branches, each with its own
 leader. `branches.wins` decides whether an announcement replaces the stored one.
@@ -70,7 +70,7 @@ class Entry:
     """The peers that store the job's log according to accepted announcements, most recent first."""
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
-    """True if a peer that stores the outcome has reported that the job ended. This is needed
+    """True if a peer that stores the outcome has reported that the job ended. The flag is needed
     because the job might have no leader left that could announce the end.
     """
     chain: Chain = ()

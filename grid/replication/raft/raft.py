@@ -6,12 +6,13 @@ Ongaro's dissertation on Raft. Elsewhere in peergrid, a Raft term is also called
 `Raft.found` and `Raft.restart` create a member, and `Raft.handle` passes it one event, such as a
 received message. All three return a list of effects, such as disk writes and outgoing messages,
 which the caller must carry out in order (see `effects.py`). The caller also supplies the time and a
-random generator, so a run can be repeated exactly. The time is in seconds. Its clock must never go
-back, and must keep running while the machine is suspended.
+random generator, so a run can be repeated exactly. The time is in seconds. The caller's clock must
+never go back, and must keep running while the machine is suspended.
 
 A new group starts without an election, so that a job can begin at once. Its first records hold the
-list of members, term 1, and each member's vote for an appointed leader. The appointment is valid
-only once: a member that restarts from disk must win an election before it leads.
+list of members, term 1, and each member's vote for a first leader, which the caller of `Raft.found`
+appoints. The appointment does not survive a restart: a member that restarts from disk must win an
+election before it leads.
 
 This class offers no read operation. Callers rely only on committed log entries, so a read never
 depends on this member still being the leader, or on accurate clocks.

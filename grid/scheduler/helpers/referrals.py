@@ -19,8 +19,8 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 
 FAVOUR_MAX: Final = 64.0
-"""The largest factor by which a peer prefers one holder over another with equally many tasks. Among
-100 holders, a peer then mostly asks the same ten.
+"""The largest factor by which a peer prefers one holder over another with equally many tasks. With
+this value and 100 holders, a peer mostly asks the same ten.
 """
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1
@@ -63,7 +63,9 @@ class Referrals:
     def choose(
         self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True
     ) -> tuple[PeerId, ...]:
-        """Return the holders that `thief` should ask, best first. The later ones are fallbacks."""
+        """Return the holders that the idle peer `thief` should ask, best first. The later ones are
+        fallbacks.
+        """
         own = int.from_bytes(thief[-8:], "big")
         found: list[tuple[float, PeerId]] = []
         for peer, place in list(self._holders.items()):

@@ -2,8 +2,8 @@
 
 The daemon creates one `Sandbox` when it starts, and asks it for a command whenever it starts a
 job's processes or installs a job's packages. The program gets its own namespaces, no capabilities,
-a seccomp filter, and the daemon's user id. It is killed when the thread that started it exits, so
-start it from a long-lived thread.
+a seccomp filter, and the daemon's user id. The program is killed when the thread that started it
+exits, so start it from a long-lived thread.
 
 - The program sees only those parts of the daemon's data folder that the caller names explicitly.
 - No mount is made through a folder to which a previous sandbox could write, because a job could
@@ -201,8 +201,8 @@ class Sandbox:
     def read_only(self, writable: Paths) -> list[str]:
         """Return a command prefix that confines a trusted program which reads untrusted data.
 
-        The program can read the whole machine and use the network, but can write only to
-        `writable`.
+        The program can read the machine's whole file system and use the network, but can write only
+        to `writable`.
         """
         binds = [
             word for path in map(os.path.realpath, writable) for word in ("--bind", path, path)

@@ -64,8 +64,9 @@ KNOWN_RANGES_MAX = 64
 """The most ranges that are read from a thief's list of the stages that it already knows."""
 
 Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
-"""Takes from the queue the tasks that should run on a peer because their data is there. Returns
-those tasks, and the number of seconds for which the peer should not pass them on."""
+"""A function that removes from the queue the tasks whose data is already on the thief's machine. It
+returns those tasks, and the number of seconds for which the thief should not pass them on.
+"""
 
 
 @dataclass(slots=True)
@@ -177,7 +178,8 @@ class Granter:
     def forget(self, works: Sequence[TaskRange]) -> None:
         """Remove tasks from the unacknowledged grants, so that they are never taken back.
 
-        The tasks have either finished or returned to this peer in another grant.
+        Call this for tasks that have finished, or that have come back to this peer in another
+        grant.
         """
         for given in self._given.values():
             for work in works:
@@ -382,8 +384,9 @@ def declaration_of(
 ) -> Declaration:
     """Build the declaration of a stage, for the job's leader to sign.
 
-    `same` is the hash that identifies the stage's function across changes of leader. The
-    declaration omits `same` if it equals the hash of the function's current pickle.
+    `same` is a hash that identifies the stage's function, and that does not change when the job
+    gets a new leader. The declaration omits `same` if it equals the hash of the function's current
+    pickle.
     """
     known = runner.store.stages[stage]
     digest, body = known.function.digest, known.function.body
