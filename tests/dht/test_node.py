@@ -603,7 +603,7 @@ async def test_publishing_is_bounded(autojump_clock: MockClock) -> None:
         node = await grid.start(0)
         for number in range(500):
             await node.publish("test", number.to_bytes(20, "big"), b"v", 60)
-        with pytest.raises(RecordError, match="publishes 500 records already"):
+        with pytest.raises(RecordError, match="already publishes the maximum of 500 records"):
             await node.publish("test", b"x" * 20, b"v", 60)
         with pytest.raises(RecordError, match="limited to 900 bytes"):
             await node.publish("test", bytes(20), bytes(901), 60)

@@ -150,7 +150,7 @@ async def test_owner_who_uses_most_loses_fetched_results_first_then_the_oldest(m
     assert machine.after(FRESH_S) == [modest, old, middle, new]
     machine.retention.share_bytes = 7 * MIB // 2
     assert machine.after(0) == [modest, middle, new]
-    assert "room" in machine.archive.tombstone(old)["why"]
+    assert "disk space" in machine.archive.tombstone(old)["why"]
 
 
 async def test_disk_that_something_else_has_filled_costs_no_small_results(machine):

@@ -87,7 +87,7 @@ def test_stale_requests_are_rejected() -> None:
 def test_two_leaders_of_one_term_are_noticed() -> None:
     """A member that sees a violation of Raft's Election Safety property must stop."""
     cluster = led()
-    with pytest.raises(InvariantError, match="leads term 1 too"):
+    with pytest.raises(InvariantError, match="also claims to lead term 1"):
         cluster[1].handle(fx.Receive(node(2), node(1), AppendEntries(1, 1, 1, 1)), 0.0)
 
 

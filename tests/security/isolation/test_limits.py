@@ -280,7 +280,7 @@ async def test_job_has_only_so_many_requests_open(tmp_path: Path) -> None:
         for number in range(REQUESTS_MAX + 1):
             nursery.start_soon(data.serve, replies.append, wire.CountSlots(number), b"")
         await trio.testing.wait_all_tasks_blocked()
-        assert "more than 4096 answers" in replies.pop().error
+        assert "more than 4096 unanswered requests" in replies.pop().error
         answered.set()
     await data.serve(replies.append, wire.CountSlots(0), b"")
     assert [reply.text for reply in replies] == ["7"] * (REQUESTS_MAX + 1)
