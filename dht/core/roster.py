@@ -13,10 +13,11 @@ which say which certificates are still valid.
   The sponsor is the inviter's certificate chain or, for a renewal, the member's previous chain. A
   revoked member therefore gains nothing by renewing or by using its invite at a peer that has not
   yet heard of the revocation.
-- Peers that cannot reach each other may admit more machines than an invite allows. The machines
-  that the inviter admitted itself rank first, then the earliest, then those with the lowest keys.
-  For example, if a single-use invite admits A at 10:00 and B at 10:05 on two sides of a partition,
-  and the inviter admitted neither itself, then B's certificate becomes void when the sides meet.
+- Peers that cannot reach each other may admit more machines than an invite allows. The admissions
+  are then ranked, and those beyond the invite's limit are void. Admissions that the inviter signed
+  rank first. Among the rest, earlier ones rank first, and the lower key breaks a tie. For example,
+  if a single-use invite admits A at 10:00 and B at 10:05 on two sides of a partition, and the
+  inviter signed neither admission, then B's certificate becomes void when the sides meet.
 - A new member must be able to learn statements whose signers have since expired. Such a statement
   is accepted only from a sender that has the `INVITE` role (the `vouched` argument).
 - Each kind of statement has its own size quota, and this peer's own statements have separate
@@ -123,7 +124,7 @@ class Roster:
         - The admissions form a cycle, so at least one of them is false.
         - A certificate and its signer's certificate have different owners, and the certificate's
           admission is missing although the grid has recorded admissions from its start. That
-          certificate may be a renewal, so its signer may not be the inviter.
+          certificate might be a renewal, so its signer might not be the inviter.
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()
@@ -382,7 +383,8 @@ class Roster:
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
         # This peer's own extension is sent first. The chain of a machine that this peer admits
-        # contains this peer's certificate, which may have expired unless the extension is known.
+        # contains this peer's certificate, which can look expired to a receiver that lacks the
+        # extension.
         extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
         return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))

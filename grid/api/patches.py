@@ -21,7 +21,8 @@ original:
 Only `is` and `type()` can distinguish a wrapper from its original. Patches last until the process
 ends.
 
-`import grid` loads this file, so it must not add any import that a script would notice.
+`import grid` loads this file, so every script loads whatever this file imports. Those imports must
+therefore be fast and must have no side effects on the script.
 """
 
 from __future__ import annotations
@@ -61,8 +62,8 @@ _ALIASES: Final = {
 class Call:
     """One call of an observed function, as its hooks see it.
 
-    A hook that runs after the call may assign another `result`, or set `error` to None to make the
-    call succeed. Any hook may raise an error of its own.
+    A hook that runs after the call may replace `result`, or set `error` to None to make the call
+    succeed. Any hook may raise an error of its own.
     """
 
     __slots__ = ("after", "args", "error", "frame", "kwargs", "result")

@@ -18,8 +18,8 @@ TRUST_RESULTS: Final = 32
 one result in ten has a 3 % chance that its first 32 results are all correct.
 """
 SPOT_TRUST_RESULTS: Final = 3
-"""The number that replaces `TRUST_RESULTS` in the mode "spot". It is enough to catch a machine that
-is always wrong before its results are used.
+"""The number that replaces `TRUST_RESULTS` in the mode "spot". If a machine's results are always
+wrong, this many checks catch it before any result is used.
 """
 TRUSTED_SHARE: Final = 0.125
 """The fraction of a trusted peer's results that are still checked in the mode "quorum". If such a

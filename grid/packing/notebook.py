@@ -42,10 +42,10 @@ _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tuple[str, list[str]]:
     """Write a process's modules to `archive`, and return its lock file and notes for the user.
 
-    `path` is the process's `sys.path`, and `python` is its minor version. If `alone` is true, the
-    grid has no other machine, so no time is spent on resolving packages. The lock file then
-    consists of one line that starts with `REFUSED`, which marks it as unusable. No machine installs
-    such a lock file, so machines that join later do not run this process's tasks.
+    `path` is the process's `sys.path`, and `python` is its Python version (major.minor). If `alone`
+    is true, the grid has no other machine, so no time is spent on resolving packages. The lock file
+    then consists of one line that starts with `REFUSED`, which marks it as unusable. No machine
+    installs such a lock file, so machines that join later do not run this process's tasks.
     """
     notes: list[str] = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]

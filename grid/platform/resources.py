@@ -81,9 +81,9 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
     """Return the total private memory of these processes, and the total shared memory that they
     map.
 
-    A page that several of the processes share, for example after a fork, counts once. The fallback
-    without /proc leaves such pages out, so it never overestimates. The measurement takes about 10
-    ms per GB.
+    A page that several of the processes share, for example after a fork, counts once. On a system
+    without /proc, such pages are left out, so the result is never too high. The measurement takes
+    about 10 ms per GB.
     """
     if not HAS_PROC:
         return sum(map(_unique_bytes, pids)), 0

@@ -11,8 +11,8 @@ that `Outcome.files` names. Newer machines can therefore still fetch all files f
 `grid` command of an older release cannot fetch the files, because it rejects a stand-in's name as
 an absolute path. Its error message includes that name, so the name is worded as advice to upgrade.
 
-A stand-in has `size` 0. Its `start` is the number of files on the page, or 0 if its blob is not a
-page. Peers never read pages; only the command that fetches the files does.
+A stand-in has `size` 0. If its blob is a page, its `start` is the number of files on that page.
+Otherwise `start` is 0. Peers never read pages; only the command that fetches the files does.
 """
 
 from __future__ import annotations

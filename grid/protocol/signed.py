@@ -92,7 +92,7 @@ class Declaration(msgspec.Struct, array_like=True, frozen=True):
     options: StageOptions
     same: bytes = b""
     """An id of the function that stays the same when a new leader reruns the script. It is empty if
-    the hash `function` is stable enough to serve as that id.
+    the hash in the field `function` is stable enough to serve as that id.
     """
 
 

@@ -73,8 +73,8 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
     """Yield futures like `concurrent.futures.as_completed`, strictly in the order of completion.
 
     The standard function is used if any future is not the grid's. It is also used if a future has
-    `waits_in_session` set, because a thread that simply sleeps on such a future might never be
-    woken.
+    `waits_in_session` set. The waiting thread may then have to receive that future's result from
+    the grid itself, so it could sleep forever on this function's plain queue.
     """
     futures = set(fs)
     if not all(

@@ -38,7 +38,7 @@ _CONCATENATIONS = frozenset(
 )
 """The functions that combine all partitions into one final result.
 
-They run in the script, because their result may not fit into a task's memory.
+They run in the script, because their result might not fit into a task's memory.
 """
 _OPTIONS = tuple(inspect.signature(grid.options).parameters)
 
@@ -49,8 +49,9 @@ def dask_task(number: int, node: Any, inputs: Parts, split: bool) -> Any:
     If `split` is true, later nodes read only single items of the result, so each large item is
     stored separately.
 
-    `number` is unused, and only makes each call unique. Two equal nodes may have different results,
-    so a restarted script must be able to tell their recorded calls apart.
+    `number` is unused, and only makes each call unique. Two equal nodes can have different results,
+    for example if they draw random numbers. A restarted script must therefore be able to tell
+    their recorded calls apart.
     """
     result = node(dict(enumerate(load(inputs))))
     return (

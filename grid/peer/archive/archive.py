@@ -50,8 +50,8 @@ TOMBSTONES_MAX: Final = 10_000
 """The number of tombstones that are kept. Each takes about 400 bytes of memory and 900 of disk."""
 BATCH_JOBS: Final = 250
 """The number of jobs that are read or written at once, so that a long list is never in memory as a
-whole. Even with the largest possible rows of `grid jobs`, a batch fits into one message from the
-peer to that command.
+whole. The peer sends the `grid jobs` command one row for each job. A batch of these rows fits into
+one message, even if every row has the largest possible size.
 """
 DELETING_SUFFIX: Final = ".removed"
 """A folder is renamed with this suffix before it is deleted, which makes the removal atomic."""

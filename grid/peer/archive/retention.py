@@ -42,8 +42,8 @@ KEPT_JOBS_MAX: Final = 100_000
 with it the memory that the archive's index takes.
 """
 FRESH_S: Final = 60.0
-"""A job that has not been fetched is safe from eviction for this long after its end, because a
-command may be downloading it.
+"""A job whose results have not been fetched is safe from eviction for this long after the job ends,
+because a command may be downloading them.
 """
 REMOVALS_MAX: Final = 200
 """One sweep removes at most this many expired jobs, and evicts at most as many. The limit exists

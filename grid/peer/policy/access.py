@@ -41,7 +41,9 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 LEFT_OUT_NAMED_MAX: Final = 16
-"""`grid explain` names this many machines that lack the same features, and counts the others."""
+"""`grid explain` groups machines by the features that they lack. It names at most this many in each
+group, and only counts the rest.
+"""
 
 
 class Who(enum.Enum):
@@ -75,8 +77,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # Steal asks for tasks. It is restricted because the answer contains the key that decrypts the
     # job's environment variables.
     messages.Steal: Who.RUNNER,
-    # Helpers, the peers that run a job's tasks, send these. They need only WORKER, so that results
-    # still count if they were computed before the helper's policy changed.
+    # Helpers, the peers that run a job's tasks, send these. They need only WORKER, which unlike
+    # RUNNER ignores the sender's policy. A helper can thus still deliver results that it computed
+    # before its policy changed.
     messages.GrantTaken: Who.WORKER,
     messages.GrantChain: Who.WORKER,
     messages.Claims: Who.WORKER,
@@ -161,7 +164,7 @@ class Access:
         return policy.trusts(self.membership.certificate, self.own(), spec)
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return whether a peer may run a job, or False if the peer isn't connected."""
+        """Return whether a peer may run a job. A peer that isn't connected gets False."""
         known = self._of(peer)
         return (
             known is not None

@@ -200,7 +200,8 @@ class RecordMatcher:
 
         Tasks that the verdict neither reuses nor cancels must run, unless `compared` later finds
         results for them. `data` holds the segment's bytes if they are available. Without the bytes,
-        a segment can match a call at another position only if the segment has a single task.
+        only a segment with a single task can match a call at another position. The segment's digest
+        then identifies that task's arguments.
         """
         record = self._stages.get(stage)
         end = first + count

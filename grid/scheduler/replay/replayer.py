@@ -4,7 +4,7 @@ When a job's leader dies, its successor runs the script again from the start. Th
 The scheduler shows the replayer each stage (the tasks of one `map` or one submitted function) and
 each segment (the pickled arguments of consecutive tasks) that the script declares. `matching.py`
 finds them in the *record*, which is the job's log as the earlier leaders left it. The replayer then
-fetches the recorded results, and lets only the other tasks run.
+fetches the recorded results, and lets only the tasks without a recorded result run.
 
 - A recorded task does not run again as long as its result is available. The result must be in the
   log or in a blob (a stored file) that some peer holds. Every blob that the task stored must still
@@ -51,7 +51,9 @@ GRACE_S: Final = 0.4
 RECALLS_MAX: Final = 8
 """The maximum number of recorded results or arguments that are fetched from other peers at once."""
 COMPARE_S: Final = 5.0
-"""The script's process has this long to compare two segments. It may be busy running the script."""
+"""The script's process has this long to compare two segments. The limit is needed because the
+process may be too busy running the script to answer.
+"""
 QUIET_SWEEPS_MAX: Final = 2
 """The recorded order is abandoned after this many heartbeats without any progress."""
 log = logging.getLogger(__name__)
@@ -80,8 +82,8 @@ class Recorded:
     """The record of earlier leaders, copied and indexed for one replay.
 
     Building it takes about a second for every 30,000 stages. A leader that blocked its event loop
-    for so long would lose its leadership, and so would each successor. `JobRun` therefore builds it
-    in a thread.
+    for so long would miss its heartbeats and be replaced, and each successor would fail in the same
+    way. `JobRun` therefore builds it in a thread.
     """
 
     def __init__(self, job_state: JobState) -> None:

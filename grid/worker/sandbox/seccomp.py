@@ -154,7 +154,7 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
 def program(machine: str, shares: bool = False) -> bytes:
     """Return the compiled filter for `machine`, which must be a key of `ARCHITECTURES`.
 
-    `shares` is True if the sandbox can write to a folder that other users may read.
+    `shares` is True if the sandbox can write to a folder that other users are able to read.
     """
     code = [
         (_LOAD, 0, 0, _ARCHITECTURE_AT),

@@ -68,7 +68,7 @@ class Registered(NamedTuple):
     size: int
     """The estimated size of all tables in memory, in bytes."""
     huge: set[str]
-    """The names of the integer columns whose sums may not fit into 64 bits."""
+    """The names of the integer columns whose sums might overflow 64 bits."""
 
 
 def open_session(
@@ -210,8 +210,8 @@ def register(
 def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[str] = ()) -> None:
     """Register the views among `tables`. All other tables must already be registered.
 
-    A view may use the same table name as the query or another view, for different data. Each view
-    is therefore planned while only its own tables are registered.
+    One table name can refer to different data in the query and in each view. Each view is therefore
+    planned while only its own tables are registered.
     """
     views = {name: table.view for name, table in tables.items() if table.view}
     if not views:

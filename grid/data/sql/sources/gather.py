@@ -54,7 +54,9 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     asked: dict[str, databases.Described] = {}
 
     def add(key: str, name: str, source: Any, within: str) -> None:
-        """Add `source` to `tables` under `key`. The query `within` calls this table `name`."""
+        """Add `source` to `tables` under `key`. In the SQL text `within`, the table is named
+        `name`.
+        """
         try:
             found = _open(name, source, within, is_own=key == name)
         except FileNotFoundError as error:

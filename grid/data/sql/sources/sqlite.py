@@ -38,7 +38,7 @@ class Sqlite:
     """The database's write-ahead log, if it has one. The log may hold the most recent rows."""
     table: str
     """The table's name. If the name is empty and the file has only one table, we read that table.
-    If the file has several, we read the table named `alias`.
+    If the name is empty and the file has several, we read the table named `alias`.
     """
     alias: str
     """The name by which the user's query refers to this table."""
