@@ -131,8 +131,8 @@ class Tables:
                 ) as source,
                 contextlib.closing(sqlite3.connect(copy)) as target,
             ):
-                # The backup would wait forever for a locked database, so we first run a query,
-                # which fails in that case.
+                # The backup would wait forever for a locked database. We therefore first run a
+                # query, which fails if the database is locked.
                 source.execute("SELECT count(*) FROM sqlite_master").fetchall()
                 source.backup(target)
         except sqlite3.Error as error:

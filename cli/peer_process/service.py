@@ -58,8 +58,9 @@ def unit_text(home: Home) -> str:
     because the peer reads the saved options from `home`.
     """
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    # This Python may not start without its library path, so the unit sets that variable. `_quoted`
-    # doubles each "$", but systemd does not expand "$" in Environment=, so the doubling is undone.
+    # This Python might fail to start without its library path, so the unit sets that environment
+    # variable. `_quoted` doubles each "$", but systemd does not expand "$" in Environment=, so the
+    # doubling is undone.
     settings = [
         _quoted(f"{name}={value}").replace("$$", "$")
         for name, value in loader.variables(loader.library_path()).items()

@@ -87,9 +87,9 @@ class Contents:
                 tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
             )
             outcome = await node.catalogue.commit(write, job)
-            # A holder promises to keep a requested copy for LEASE_S. After that, it may mistake the
-            # copy for the remains of a deleted file with the same content, and delete it. A slow
-            # write may have outlasted the promise, so we request the copies again.
+            # A holder promises to keep a requested copy for LEASE_S. After that, the holder may
+            # mistake the copy for the remains of a deleted file with the same content, and delete
+            # the copy. A slow write may have outlasted the promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
             return outcome, min(len(content.holders) for content in contents.values())
@@ -149,8 +149,8 @@ class Contents:
     ) -> Path:
         """Return the path of a file that contains either the whole blob or the requested range.
 
-        If the blob is large, is not on this peer and `into` is given, only the range is downloaded,
-        and `into` is returned. Raises OSError or StoreFull.
+        If `into` is given and the blob is large and not on this peer, only the range is downloaded.
+        The range is written to `into`, and that path is returned. Raises OSError or StoreFull.
         """
         node = self._node
         node.holdings.lend(blob)

@@ -10,7 +10,7 @@ to place new files. This module does no I/O.
 - A peer that has only just become unreachable may be restarting. Its copy is not replaced yet,
   unless only one other copy is left.
 - A copy is dropped only if three other reachable peers have the content. To move a copy, the plan
-  therefore adds a fourth one, and a later plan drops the surplus.
+  therefore adds a fourth copy, and a later plan drops the surplus.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from grid.storage.blobs.disk import allocated
 COPIES: Final = 3
 """The number of copies of each content. With three, any two machines may fail at once."""
 ROUND_BYTES: Final = 1 << 30
-"""Once a peer has this many bytes to fetch, the plan assigns it no further copies. The download
-takes ten seconds on a gigabit network, and then a new plan is made.
+"""Once a peer has this many bytes to fetch, the plan assigns it no further copies. Fetching that
+much takes ten seconds on a gigabit network, and a new plan is made afterwards.
 """
 IMBALANCE: Final = 1.2
 """The ratio by which one peer must be fuller than another before copies are moved between them. A

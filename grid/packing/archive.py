@@ -39,8 +39,8 @@ class FolderSnapshot:
         """Describe an archive that contains `files`. All paths are absolute, except those in
         `left`.
 
-        `folders` determines the archive's root, which lies above all of them. Its first entry must
-        be the working folder. The working folder and the folders in `empty` are created even if no
+        The archive's root lies above all the paths in `folders`. The first of those paths must be
+        the working folder. The working folder and the folders in `empty` are created even if no
         packed file lies in them.
         """
         folders = [*folders]

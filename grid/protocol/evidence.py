@@ -6,9 +6,9 @@ acts as the judge. It signs a verdict and sends the verdict to other peers. For 
 then keep the accused peer out of all jobs of the user who owns the judge's machine.
 
 A verdict is valid only if it holds receipts from three different peers for the same task, function
-and arguments. The results of the judge and of a witness must agree, and the accused peer's result
-must differ. A peer therefore can't be accused unless it has signed the disputed result. A verdict
-holds only hashes, so it does not reveal any result.
+and arguments. The results of the judge and of a second peer, the witness, must agree, and the
+accused peer's result must differ. A peer therefore can't be accused unless it has signed the
+disputed result. A verdict holds only hashes, so it does not reveal any result.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ class StageState:
     declared: int = 0
     """The number of tasks that have been declared so far. Only these can be settled."""
     total: int | None = None
-    """The final number of tasks, or None until the stage is closed."""
+    """The final number of tasks, or None until the stage is closed to further tasks."""
     settled: RangeSet = field(default_factory=RangeSet)
     done: int = 0
     failed: int = 0

@@ -61,8 +61,8 @@ class AddressBook:
         return list(self._known.get(peer, ()))
 
     def learn(self, peer: PeerId, addresses: Iterable[Address]) -> None:
-        """Remember `addresses`, which are ordered best first, ahead of the peer's older
-        addresses.
+        """Add `addresses` to the front of the peer's list of addresses. Pass the best address
+        first.
         """
         merged = list(dict.fromkeys([*addresses, *self._known.get(peer, ())]))
         self._known[peer] = merged[:ADDRESSES_PER_PEER_MAX]

@@ -32,7 +32,7 @@ DIAL_ME: Final = 8
 the receiver.
 """
 TWIN: Final = 9
-"""A request that warns the receiver that another process uses the receiver's key (see
+"""A request that carries a warning: another process is using the same key as the receiver (see
 `grid.transport.twins`).
 """
 

@@ -10,8 +10,8 @@ connection of either kind, and to dial a peer means to open a connection to it.
 - A peer's messages are handled in order, one at a time, between the handler's `on_up` and
   `on_down`. Its requests are handled concurrently. A slow handler delays only that peer.
 - Delivery is at most once. A connection that breaks loses its queued and in-flight messages.
-- If two running processes have the same key, for example because a disk was cloned, the older
-  process keeps its connection (see `grid.transport.twins`).
+- If two running processes have the same key, for example because a disk was cloned, the process
+  that started first keeps its connection (see `grid.transport.twins`).
 - A misbehaving peer, or an exception while handling its traffic, ends only that peer's connection.
 """
 
@@ -313,9 +313,10 @@ class Mesh:
         lower id wins. That peer therefore refuses the incoming connection once its own dial has
         authenticated the other side.
 
-        `began` is the time at which the incoming connection arrived. If it arrived before our own
-        dial completed, the other side has already abandoned it. We refuse such a connection,
-        because accepting it would replace a working connection with a dead one.
+        `began` is the time at which the incoming connection arrived. Suppose that we have the lower
+        id, and that the connection arrived before our own dial completed. The other side has then
+        abandoned its connection in favour of ours. We refuse the incoming connection, because
+        accepting it would replace a working connection with a dead one.
         """
         remote = self._remote(channel.peer)
         self._book.learn_from(channel.hello, address, dialled=False)

@@ -5,16 +5,17 @@ which is the grid's daemon on this machine. We call that socket the channel. The
 calls and the replies to all requests arrive on it. The process's `Session` owns the channel and one
 `Reading`.
 
-The problem. Any thread of the user's may make calls and wait for them. The user's code also runs in
-unexpected places: in the callbacks of futures, and during unpickling. Suppose that the thread that
-reads the channel also ran callbacks. A callback that calls `grid.submit(f).result()` would then
-wait for a message that only its own thread could read. Unpickling has the same problem, because it
-may fetch a stored object from the peer.
+The problem. Any of the user's threads may make calls, which means submitting tasks to the grid, and
+wait for their results. The user's code also runs in unexpected places: in the callbacks of futures,
+and during unpickling. Suppose that the thread that reads the channel also ran callbacks. A callback
+that calls `grid.submit(f).result()` would then wait for a message that only its own thread could
+read. Unpickling has the same problem, because it may fetch a stored object from the peer.
 
 The approach. Each thread has one of three roles:
 
-- The reader takes messages from the channel and stores each one with the stage or request that it
-  belongs to. Results are stored as bytes. Only one thread at a time is the reader.
+- The reader takes messages from the channel and stores each one with the request or the stage (a
+  group of calls, such as one `grid.map`) that it belongs to. Results are stored as bytes. Only one
+  thread at a time is the reader.
 - The callback thread runs the callbacks of futures, one after the other (`callbacks.py`).
 - Client threads pickle and send their own calls, sleep until the reader has stored the answer, and
   then unpickle it. All other threads are clients, and so is the callback thread.
@@ -31,11 +32,11 @@ Which thread is the reader depends on the process:
 
 - A driver has a dedicated reader thread. Python runs signal handlers only in the main thread, so a
   KeyboardInterrupt can never stop the reader in the middle of a message.
-- A worker starts without a reader thread. Passing every batch of tasks from one thread to another
-  would slow down all tasks, although few tasks make calls. Instead, the main thread reads while it
-  waits, which we call pumping. While a task runs, a background thread pumps periodically. A
-  permanent reader thread is started when any other thread waits, or when a callback is added to a
-  future.
+- A worker starts without a reader thread. Such a thread would have to pass every batch of tasks to
+  the main thread. That would slow down all tasks for the sake of the few that make calls. Instead,
+  the main thread reads while it waits, which we call pumping. While a task runs, a background
+  thread pumps periodically. A permanent reader thread is started when one of the user's other
+  threads waits for a message, or when a callback is added to a future.
 - Some versions of Python refuse to start threads during shutdown. If a driver makes its first call
   that late, its waiting threads pump, as in a worker.
 """

@@ -2,7 +2,7 @@
 
 Each process of a submitted job copies the base snapshot, which holds the files that were submitted.
 `folder.py` asks this module for the changes after each task, and `layers.py` does so before each
-call. A name is a path relative to the root of the copy.
+call that submits tasks, such as `grid.map`. A name is a path relative to the root of the copy.
 
 The copy may hold a million files, so the time to find the changes must depend on the number of
 changes and not on the size of the folder. Only the names that the kernel has reported are examined.
@@ -43,7 +43,7 @@ class LocalCopy:
         self.since_task: Events = {}
         """The events since a task's changes were last collected. Only workers record them."""
         self.since_call: Events = {}
-        """The events since changes were last collected for a call."""
+        """The events since changes were last collected for a call that submits tasks."""
         self._worker = worker
         self._arrived = 0
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
@@ -72,7 +72,9 @@ class LocalCopy:
             _add(self.since_task, events)
 
     def arrived(self, count: int) -> None:
-        """Count files that have arrived from tasks, and drain the event queue before it fills."""
+        """Count files that tasks' results have added to this copy, and drain the event queue before
+        it fills.
+        """
         self._arrived += count
         if self._arrived >= ARRIVALS_PER_POLL and not self._worker:
             self._arrived = 0

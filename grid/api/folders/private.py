@@ -15,8 +15,8 @@ hold is a lock that other workers can see, and it lasts until the task's files a
 
 The invariant. Each result accounts for all bytes that its task may have written. It therefore
 includes every file that changed while the task ran, except files that another task holds, directly
-or through a folder. We can't leave a file to another task's result, because that result may be
-discarded.
+or through a folder. A worker can't omit a file just because another task's result includes it,
+since that result may be discarded.
 
 An example. Tasks A and B run at the same time in one sandbox. A opens /tmp/a.csv from Python, so it
 holds that file, and only A's result includes it. A C library in B writes /tmp/b.bin, which no task
@@ -28,9 +28,9 @@ Further rules:
 - The bytes that a sandbox sends are limited. A file over the limit is reported without its data, so
   that the script knows what is missing.
 - A task reports the files that it has removed. An interrupted run of the same task may have left
-  those files behind in another sandbox.
-- Libraries' own files are not returned. These are the well-known caches, and hidden folders that
-  the job's own code has never named.
+  those files behind in another sandbox, and the script needs to know that they are obsolete.
+- Libraries' own files are not returned. These are the well-known caches, and hidden folders (whose
+  names start with a dot) that the job's own code has never mentioned in a path.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class Version(NamedTuple):
     number: int
     """The version number, which increases within a sandbox. It is an offset in the journal."""
     base: int
-    """The number of the last version that rewrote the file. All later versions only appended to
-    it.
+    """The number of the last version that rewrote the file. All later versions only appended to the
+    file.
     """
     size: int = -1
     """The file's size in bytes, or -1 if the file was removed."""
@@ -106,7 +106,9 @@ class Version(NamedTuple):
     changed_ns: int = 0
     """The modification time, even if `time_ns` is -1."""
     held: bool = False
-    """True if a finished task held the file, so it isn't a running task's scratch file."""
+    """True if the task that held the file has finished, so the file isn't a running task's scratch
+    file.
+    """
 
 
 class Private:
@@ -251,8 +253,8 @@ class Journal:
         """Discard the file system events from this worker's idle time. Call this before a task
         starts.
 
-        The script or other workers made those changes. Events are kept for files that this worker
-        may be writing too.
+        The script or other workers caused those events. An event is kept if this worker may also be
+        writing the file.
         """
         for path, is_folder in list(self._watch.elsewhere.items()):
             if not is_folder and not self._is_mine(path):

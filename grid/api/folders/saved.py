@@ -144,8 +144,8 @@ class SavedFiles:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
-            # A redundant second run of a finished task may still be creating and removing files, so
-            # a listed file can disappear.
+            # A task may run twice at once, and its slower run may still be creating and removing
+            # files after the task has finished. A listed file can therefore disappear.
             with contextlib.suppress(FileNotFoundError):
                 private[name] = stored(path)
         leftovers = (

@@ -110,8 +110,9 @@ def _file_of(code: types.CodeType) -> Any:
 
 def _reduce_code(code: types.CodeType) -> Any:
     make, parts = cloudpickle._code_reduce(code)
-    # Two fields may share one tuple in this process, but have separate tuples in a process that
-    # unpickled the code. Copying the tuples gives the same bytes in both cases.
+    # Pickle writes a shared object only once. Two fields may share one tuple in this process, but
+    # have separate tuples in a process that unpickled the code. Copying the tuples gives the same
+    # bytes in both cases.
     copied = [(*part,) if type(part) is tuple else part for part in parts]
     # Field 10 is `co_filename`, through which tracebacks and `inspect` find the source.
     copied[10] = _file_of(code)
@@ -167,7 +168,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         self.exceptions = False
         """True if the pickler has met an exception object."""
         self.part = main_module.CALLED
-        """The part of the script's `__main__` that is being pickled. See `main_module.CALLED`."""
+        """The part of the script's `__main__` that is being pickled: a called function with its
+        globals (CALLED), all functions without their globals (DEFINITIONS), or data (DATA).
+        """
         self._globals: main_module.Globals | None = None
         self.by_value: list[Any] = []
         """The functions and classes that were written with their code, because no other process can

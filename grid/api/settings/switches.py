@@ -1,12 +1,13 @@
 """Passes on to tasks the library options that affect results, such as PyTorch's default dtype.
 
 Each such option is called a switch. `process.py` treats all switches together as one setting, which
-a caller sends with its functions and a worker applies.
+is sent with a function by the process that submits it (the caller). The worker that runs the
+function applies the setting.
 
 Changes to most settings are detected by patching their setters. That isn't possible for switches,
 because compilers such as PyTorch's recognize the setters by identity and would not recognize a
-wrapper. Once a script has imported one of the libraries, its switches are therefore read at every
-call.
+wrapper. Once a script has imported one of the libraries, that library's switches are therefore read
+whenever the script submits tasks.
 
 A worker resets only the switches that it has set for a caller. Any other switch may have been set
 by a package during its import. A package is imported only once, so resetting such a switch would
@@ -28,7 +29,7 @@ Key = tuple[str, str]
 
 
 class Switch(NamedTuple):
-    """A switch's default value, and its getter and setter. Both take the library's module."""
+    """A switch's default value, getter and setter. The two functions take the library's module."""
 
     default: Any
     get: Callable[[Any], Any]
@@ -138,6 +139,7 @@ def _pack(values: dict[Key, Any], _base: Any) -> list[tuple[Key, Any]]:
     return [
         (key, value)
         for key, value in values.items()
+        # `can_send` completes this warning with "can't be sent" and the error.
         if can_send(value, f"tasks run without {key[0]}'s {key[1]}, which")
     ]
 

@@ -5,12 +5,12 @@ Tasks call `aggregate` on chunks of consecutive records, and the script merges t
 events.
 
 - Window number k covers [k * slide, k * slide + size), in seconds since 1970.
-- Events are in order only within a partition, such as one file of a folder. An event is too late
-  for a window if an earlier event of its partition was at least `lateness` past the window's end.
-  This rule doesn't depend on how the records are divided into batches and chunks.
+- Events have a defined order only within a partition, such as one file of a folder. An event is too
+  late for a window if a preceding event of its partition has a time at least `lateness` past the
+  window's end. This rule doesn't depend on how the records are divided into batches and chunks.
 - A window is complete when the watermark reaches its end, and it accepts no events after that. The
   watermark is the latest event time minus `lateness`. While some partitions have unread records,
-  the slowest of them sets the watermark instead.
+  the latest event time is taken from whichever of those partitions is furthest behind.
 
 For example, take a size of 60 and a lateness of 5. After an event at time 64, the window [0, 60)
 still accepts an event at 58. An event at 65 completes that window.
@@ -62,10 +62,10 @@ class Cell:
 
     count: int
     firsts: int
-    """The number of these events that belong to no earlier window.
+    """The number of this cell's events that belong to no earlier window.
 
-    Windows may overlap, so an event may be too late for several. To count such an event only once,
-    we count it in its first window.
+    Windows may overlap, so an event may be too late for several. To count a late event only once,
+    we count it as late only in its first window.
     """
     value: Any
 

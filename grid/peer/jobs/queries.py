@@ -6,7 +6,7 @@ leader can also change at any moment. `JobQueries.ask` hides all this from the c
 these places in order:
 
 1. This peer, if it leads the job or has the job's outcome.
-2. The leader that was announced most recently.
+2. The leader named in the job's latest announcement, a status message that spreads between peers.
 3. This peer's own replica.
 4. The other known replicas.
 5. Other connected peers, which may have become replicas without an announcement.
@@ -17,8 +17,9 @@ answers, the search starts again at the next announcement or after `RETRY_S`.
 
 - A peer that is not known to be a replica must first prove that it is or was one.
 - A job is reported as removed only after every machine that may still keep it has been asked.
-- After `GIVE_UP_S` without an answer, the question fails. The exception is a poll (a request that
-  waits for new output) if this peer has a replica of the job, since that replica keeps answering.
+- After `GIVE_UP_S` without an answer, the question fails. A poll (a request that waits for new
+  output) doesn't fail in this way if this peer has a replica of the job, because that replica keeps
+  answering.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ replicas to elect a new one.
 RETRY_S: Final = 1.0
 """The pause between two attempts if no new announcement arrives."""
 RETRY_LEADER_S: Final = 5.0
-"""The pause before an unreachable leader is asked again. It is longer, because connecting is
-slow.
+"""The pause before an unreachable leader is asked again. It is longer than `RETRY_S`, because
+connecting is slow.
 """
 HOLDERS_ASKED: Final = 8
 """The number of peers that are asked at once if the leader doesn't answer. Jobs rarely have more
@@ -177,7 +178,7 @@ class JobQueries:
         return [PeerId(peer) for peer in found if peer != jobs.me]
 
     def just_started(self) -> bool:
-        """Return whether this peer may not have heard yet of jobs that others know."""
+        """Return whether this peer started so recently that it might not know of all jobs yet."""
         return trio.current_time() - self._began_s < STARTED_S
 
 
@@ -322,8 +323,8 @@ class _Question:
         if answer is None and self._situation() == known:
             self._unreached[leadership] = trio.current_time()
             if self._error.code == "not-leader":
-                # The peer that we asked has stopped leading and knows its successor. Request that
-                # peer's job announcements, which name the new leader.
+                # The peer that we asked has stopped leading and knows its successor. Ask the former
+                # leader for its job announcements, which name the new leader.
                 with suppress(TransportError):
                     await self._queries.mesh.send(leader, encode(JobsWanted()))
         return answer

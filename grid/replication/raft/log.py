@@ -164,7 +164,10 @@ class RaftLog:
         ]
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of entry `index`, or None if it is neither in memory nor the base."""
+        """Return the term of entry `index`, or None if the term is unknown.
+
+        The term is known for the entries in memory, and for the entry at `base_index`.
+        """
         position = index - self._base_index
         if not 0 <= position <= len(self._entries):
             return None

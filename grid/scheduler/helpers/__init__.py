@@ -9,5 +9,6 @@ side is in `grid.worker.stealing`.
 - `referrals.py` chooses the busy helpers that an idle peer should ask for tasks.
 - `reclaim.py` takes queued tasks back when the leader itself is idle.
 - `locality.py` and `placement.py` send tasks to the peers that have their data.
-- `remote_calls.py` serves tasks on helpers that submit further tasks, as with a nested `grid.map`.
+- `remote_calls.py` serves a task that runs on a helper and submits further tasks, for example by
+  calling `grid.map`.
 """

@@ -49,7 +49,8 @@ FLUSH_BYTES: Final = 48 << 10
 
 Peers can send up to 64 KiB of results inside a message, and a segment stays below that even with
 one more small result. The limit also ensures that a result with a large buffer is sent at once.
-Pickle refers to such a buffer without copying it, so a later task could otherwise modify it.
+Pickle refers to such a buffer without copying it, so a later task could modify the buffer if the
+result were left waiting.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
@@ -111,8 +112,9 @@ class Reporter:
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return `call` unchanged. With `--verify`, a subclass wraps it to observe the task's
-        reads.
+        """Return `call` unchanged.
+
+        In a job submitted with `--verify`, a subclass wraps `call` to observe what the task reads.
         """
         return call
 
@@ -139,7 +141,8 @@ class Reporter:
         with self._lock:
             now_ns = time.monotonic_ns()
             if self._run.lo < self._begun < self._hi and now_ns - self._began_ns > GIVE_BACK_NS:
-                # Time spent on loading stored objects does not mean that the tasks are slow.
+                # Time spent on loading objects from `grid.put` does not mean that the tasks are
+                # slow.
                 if cache.is_warming_up or cache.overhead_s:
                     return
                 self._hi = self._begun
@@ -280,8 +283,8 @@ class Reporter:
         Nothing is sent if the finished tasks may have written files that are not attached yet.
         """
         with self._lock:
-            # A flush would check stored objects for changes, which is unsafe while a task uses
-            # them.
+            # A flush would check the objects from `grid.put` for changes, which is unsafe while a
+            # task uses those objects.
             if time.monotonic_ns() < self.flush_at_ns or cache.needs_verifying:
                 return
             done = self._lo + self._writer.count + len(self.tiny)

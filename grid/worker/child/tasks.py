@@ -59,8 +59,9 @@ class TaskLoop:
     ) -> None:
         """Prepare this process for running tasks.
 
-        `cell` is the progress cell. The session handles the daemon's replies to grid calls that
-        tasks make. It passes every other message from the daemon to `take`.
+        `cell` is the progress cell. Tasks may make grid calls of their own, such as `grid.map`, and
+        `self.session` handles the daemon's replies to those calls. The session passes every other
+        message from the daemon to `take`.
         """
         self.loader = Loader()
         self._cell = cell

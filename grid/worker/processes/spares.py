@@ -25,9 +25,9 @@ from grid.worker.processes.sandbox_spec import SandboxSpec
 PAUSE_S: Final = 2.0, 10.0
 """The range of the random delay between a job's start and the start of a replacement spare.
 
-A spare's imports take 0.1 s of processor time, which the job's first workers need more urgently.
-The delay is random so that daemons on one machine don't all start their spares together. If a job
-ends, the delay is cut short.
+A spare's imports take 0.1 s of processor time, and the job's first workers need the processor more
+urgently. The delay is random so that daemons on one machine don't all start their spares together.
+If a job ends, the delay is cut short.
 """
 
 

@@ -69,13 +69,12 @@ INSTALLED: Final = (
     "ssl/cert.pem",
     "pyvenv.cfg",
 )
-"""The paths next to a `bin` folder that a job may see. The parent of `bin` is not shown as a whole,
-because it may also hold credentials, as ~/.cargo does.
+"""The paths next to a `bin` folder that a job may see. The parent of `bin` is not made visible as a
+whole, because it may also hold credentials, as ~/.cargo does.
 """
 PREFIXES_MAX: Final = 32
-"""A symbolic link in a folder on PATH may point into a software installation elsewhere, which is
-then shown too. This is the limit on such installations, because each adds a few milliseconds to the
-start of a sandbox.
+"""The most software installations that are made visible because a symbolic link in a folder on PATH
+points into them. Each one adds a few milliseconds to the start of a sandbox.
 """
 
 
@@ -102,8 +101,8 @@ def matching(patterns: Iterable[str]) -> list[str]:
 def is_personal(folder: str) -> bool:
     """Return True if a folder is or contains a place for private data, such as the home folder.
 
-    Such a folder is never shown automatically. Only the machine's owner can show it, with
-    `--share`.
+    Such a folder is never made visible to jobs automatically. Only the machine's owner can make it
+    visible, with `--share`.
     """
     real = os.path.realpath(folder)
     kept = "~", "~/.local/share", "~/.config", "/etc", "/run", *TEMPORARY
