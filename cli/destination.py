@@ -162,9 +162,10 @@ class Destination:
         )
         folder = os.path.dirname(path)
         target = os.path.realpath(os.path.join(folder, link_text))
-        # The target is checked against the bounds for its own name, not against the link's bounds.
-        # A job may be allowed to write one particular path outside the destination, such as
-        # `../out`. A link at that path must not give access to the files next to it.
+        # The target must lie within the bounds that a file with the target's name would have. The
+        # link's own bounds may be too wide: a job may be allowed to write one particular path
+        # outside the destination, such as `../out`, and a link at that path must not give access to
+        # the files next to it.
         bounds = self._bounds(os.path.relpath(target, self._real(self._into)))
         if not lies_within(target, self._real(bounds)) or self.is_run_automatically(target, folder):
             return False
@@ -196,8 +197,8 @@ class Destination:
         """Give `temporary` the group, ACL and mode of the file at `path`, which it will replace.
 
         This imitates overwriting the file in place. If the script chose a `mode` other than the
-        default, that mode is used instead of the old file's. Each permission bit of `mode` is then
-        set only if the umask allows that bit or the old file had it.
+        default (0o666), `mode` is used instead of the old file's mode. In that case, a permission
+        bit that the umask forbids is removed from `mode` unless the old file had that bit.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.

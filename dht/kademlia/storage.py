@@ -77,10 +77,10 @@ class Storage(IStorage):  # type: ignore[misc]
         return None if share is None else share.chain
 
     def put(self, record: Record, chain: Chain) -> bool:
-        """Store a verified record and its issuer's `chain`. Return False if a newer one is stored.
+        """Store a verified record and its issuer's certificate `chain`.
 
-        Raises `RecordError` if the value is invalid for its kind, a quota is exceeded, or the store
-        is full.
+        Return False if a newer version of the record is already stored. Raises `RecordError` if the
+        value is invalid for its kind, a quota is exceeded, or the store is full.
         """
         self.check_value(record)
         slots = self._keys.get(record.key, {})
@@ -131,6 +131,11 @@ class Storage(IStorage):  # type: ignore[misc]
         )
 
     def _distance(self, key: bytes) -> int:
+        """Return the XOR distance from this peer's id to `key` or to its antipode, whichever is
+        nearer.
+
+        The antipode is the key's bitwise complement. A large grid stores records near both.
+        """
         return min(self._own ^ int.from_bytes(place, "big") for place in (key, antipode(key)))
 
     def _drop(self, record: Record) -> None:

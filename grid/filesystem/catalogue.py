@@ -76,8 +76,8 @@ HOLDERS_MAX: Final = 8
 """The maximum number of holders (peers with a copy) recorded per blob, reachable or not."""
 OUTCOMES_MAX: Final = 8_192
 """The number of recent events whose outcomes are remembered, so that an event is applied only once
-even if its sender retries. Fewer events than this can be committed between the first attempt and
-the retry.
+even if its sender retries. This relies on fewer than `OUTCOMES_MAX` events being committed between
+the first attempt and the retry.
 """
 HISTORY_BYTES: Final = 10
 """The length of a history's id. The first element of a dot is this id followed by the Raft term in
@@ -332,10 +332,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Put the new files of an implausible catalogue into CONFLICTS instead of merging it.
+        """Put the new files of `other` into CONFLICTS, instead of merging `other` into this
+        catalogue.
 
-        Such a catalogue's clock claims log entries that don't exist yet. No existing file is
-        changed. The outcome's `path` is CONFLICTS.
+        This is for a catalogue that is implausible, because its clock claims log entries that don't
+        exist yet. No existing file is changed. The outcome's `path` is CONFLICTS.
         """
         new = {
             path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])

@@ -70,12 +70,16 @@ class NoPeer(ControlError):
 
 
 OUT = "out"
-"""The file in the home that marks a peer whose membership has ended. It holds the reason."""
+"""The name of a marker file in the home. It means that the peer's membership of the grid has ended,
+and the file contains the reason.
+"""
 OUT_HINT = (
     "to rejoin, ask for a new invite and paste it here. To forget the grid: grid leave --forget"
 )
 DISPLACED = "displaced"
-"""The file in the home that marks a peer that stopped because another machine has its identity."""
+"""The name of a marker file in the home. It means that the peer stopped because another machine
+uses the same identity.
+"""
 DISPLACED_TEXT = (
     "another machine has this one's identity and keeps it; a disk may have been copied",
     "give this machine a new identity: grid join --new-identity",
@@ -343,8 +347,9 @@ class Stream:
             self._ended = True
             if error.code in ("unknown-method", "bad-request"):
                 raise _too_old(error.code, version, self._method)
-            # The old peer may have failed because it imported a module of the upgraded package, so
-            # we add advice on restarting it.
+            # If peergrid was upgraded while the peer was running, the peer may have failed because
+            # it imported a module of the new release. We therefore add advice on restarting the
+            # peer.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
         # The warning advises running `grid leave`, so it would be pointless during that command.

@@ -28,9 +28,9 @@ LEASE_S: Final = 3.0
 even if it is still connected.
 """
 CLAIMANTS_MAX: Final = 32
-"""The most helpers that may send heartbeats every `HEARTBEAT_S`. With twice as many helpers, each
-sends half as often, so the leader's load stays constant. Leases get longer by the same factor, but
-a broken connection is still noticed at once.
+"""The most helpers for which the heartbeat interval stays at `HEARTBEAT_S`. With more helpers, the
+interval is doubled as often as needed to keep the leader's load from growing. Leases grow in
+proportion to the interval, but a broken connection is still noticed at once.
 """
 LEASE_HEARTBEATS: Final = 6
 """The length of a lease as a number of heartbeat intervals. It is used if the interval differs from
@@ -61,12 +61,13 @@ tasks again.
 THIEVES_PER_S_MAX: Final = 128
 """The number of requests per second that a leader accepts from idle thieves.
 
-If the thieves would send more, the leader asks each of them to slow down. Together they still ask
-at this rate, so some thief soon finds any new tasks.
+If the thieves would send more, the leader asks each of them to slow down. Their combined rate
+remains `THIEVES_PER_S_MAX`, so some thief soon finds any new tasks.
 """
 REFERRAL_S: Final = 1.0
-"""After referring a thief to a helper, the leader assumes that the thief has taken some of the
-helper's tasks. The assumption lasts this long, or until the helper's next heartbeat.
+"""A leader may refer a thief to a helper, which means advising the thief to ask that helper for
+tasks. The leader then assumes that the thief has taken some of the helper's tasks. The assumption
+lasts this long, or until the helper's next heartbeat.
 """
 COMPLETION_DELAY_S: Final = 0.01
 """The time for which a helper collects results, so that many share one message and one
@@ -85,8 +86,8 @@ CONTROL_TIMEOUT_S: Final = 10.0
 POLL_S_MAX: Final = 20.0
 """The longest time that a request for a job's new output waits before it has to be repeated."""
 WORKER_EXIT_S: Final = 1.0
-"""The time that a worker gets to exit after closing its socket. Killing it sooner would hide its
-real exit status.
+"""The time that a worker gets to exit after it has closed its socket. Killing the worker sooner
+would hide its real exit status.
 """
 WORKER_RESTART_S: Final = 0.2
 """The pause before a worker that failed to start is started again. The cause may be a brief
@@ -116,8 +117,8 @@ exists because the last checkpoint of each loop stays in the job's log.
 CHECKPOINT_BLOBS_MAX: Final = 12_000
 """The most blobs that one checkpoint may refer to, since the list must fit into one log entry."""
 WORKERS_BLOCKED_MAX: Final = 256
-"""The most workers on one peer that may be waiting for grid calls that their tasks have made. Each
-of them is a process.
+"""The most workers on one peer that are allowed to wait at the same time for grid calls that their
+tasks have made. The limit is needed because each waiting worker is a process.
 """
 GRAIN_TASKS_MAX: Final = 1 << 17
 """The most tasks that a worker gets at once, however short they are. This limits the number of

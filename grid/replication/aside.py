@@ -108,10 +108,11 @@ def set_aside(folder: Path, reason: str = UNREADABLE) -> Path:
 def failed(
     folder: Path, reason: str = "the job's files are damaged or of an unknown version"
 ) -> None:
-    """Record that loading or running the job in `folder` has failed. Its files must be closed.
+    """Record that loading or running the job in `folder` has failed. The job's files must be
+    closed.
 
     The first failure may have a temporary cause, such as a lack of memory, so the job is loaded
-    again at the next start. After the second failure, the folder is moved to `aside/`.
+    again when the peer next starts. After the second failure, the folder is moved to `aside/`.
     """
     mark = folder / FAILED
     try:

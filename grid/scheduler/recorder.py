@@ -83,9 +83,9 @@ GATHER_S: Final = 0.1
 it.
 """
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
-"""This many bytes of arguments are stored for each job, so that a replay can compare them. For
-further arguments, only the hashes are stored. If such a segment's hash differs in a replay, all of
-its tasks run again.
+"""This many bytes of arguments are stored for each job, so that a replay can compare its own
+arguments with them. For further segments, only a hash is stored. If the hash of one of those
+segments differs in a replay, all tasks of that segment run again.
 """
 COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
@@ -102,7 +102,8 @@ OUTPUT_CHECK_BYTES: Final = 1 << 20
 keeps the output from using up the room that is needed to record how the job ended.
 """
 BLOBS_NAMED_MAX: Final = 1 << 16
-"""The maximum number of blobs stored by tasks that are recorded in the log.
+"""Tasks can store blobs of their own, and the log records which task stored each. At most this many
+blobs are recorded in that way.
 
 The count restarts with each leader and each checkpoint. If an unrecorded blob is lost, it can't be
 recomputed, because the log doesn't say which task stored it.
@@ -173,8 +174,9 @@ class Recorder:
     ) -> None:
         """Record the results of tasks [lo, hi).
 
-        `body` holds the results that start with task `first`, and the caller still owns `body`
-        afterwards. `stored` names a blob that already holds these bytes, if there is one.
+        `body` holds the results of consecutive tasks, beginning with task number `first`. The
+        caller still owns `body` afterwards. `stored` names a blob that already holds these bytes,
+        if there is one.
         """
 
     def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:

@@ -63,7 +63,10 @@ class _PendingRequest:
 
 
 class Link:
-    """The traffic on one `SecureChannel`. Any task in its thread may call `end` at any time."""
+    """The traffic on one `SecureChannel`.
+
+    Any Trio task in the thread that runs the link is allowed to call `end` at any time.
+    """
 
     def __init__(
         self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None

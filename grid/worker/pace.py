@@ -5,9 +5,10 @@ small bundles spread the work more evenly, so a bundle aims at `GRAIN_S` seconds
 (one `map`, or the submitted calls of one function) has a `Pace` that estimates the duration of its
 tasks.
 
-- Before anything is measured, a bundle has one task. If an earlier stage called the same function,
-  that stage's estimate is used instead, for a smaller bundle of `EXPECTED_S`.
-- After that, bundles grow by at most a factor of `GROWTH` at a time.
+- Until a stage has a measurement, a bundle normally has one task. The exception is a function that
+  an earlier stage has called. Its bundles are sized from that stage's estimate, and aim at
+  `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
+- Once there are measurements, bundles grow by at most a factor of `GROWTH` at a time.
 - Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
   too small to be worth its messages.
 

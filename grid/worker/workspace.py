@@ -102,8 +102,8 @@ class Services:
     allows_network: bool = False
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """A callback that is called when a hard link to a blob (a stored file) is added or removed.
-    That changes the file's ctime, which grid:// would otherwise take as a sign of damage (see
-    `Loans`).
+    Either action changes the file's ctime. Without the callback, the grid:// file system would take
+    that change as a sign of damage (see `Loans`).
     """
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
@@ -215,9 +215,10 @@ async def open_workspace(
         loans = data.loans = (
             None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
         )
-        # The sandbox never shows a personal folder, such as the user's home folder itself. If the
-        # caller imports modules from such a folder, the workers use the copies in the job's code
-        # archive instead, as they do on other machines.
+        # The sandbox does not show a folder that is or contains a place for private data, such as
+        # the user's home folder, unless the machine's owner has shared it. If the caller imports
+        # modules from such a folder, the workers use the copies in the job's code archive instead,
+        # as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"

@@ -106,8 +106,8 @@ def watched(
     The result is an entry for the process state that is sent with the function (see
     `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
     entry holds two tuples of names. The first lists the variables that tasks must not change. The
-    second lists the random number generators to reseed, and the user is notified of the reseeding
-    once per function name.
+    second lists the random number generators to reseed. A notice about the reseeding is printed
+    once for each function name.
 
     `given` holds the iterables from which the function's arguments will come.
     """
@@ -324,8 +324,8 @@ class _Variable:
         """Return True if the variable has changed. Return False without comparing if no comparison
         is due.
 
-        `last` is true after the last task of a bundle, when a cheap comparison runs even if it is
-        not due.
+        `last` is true after the last task of a bundle. In that case a cheap comparison (see
+        `CHEAP_NS`) runs even if it is not due.
         """
         start = time.perf_counter_ns()
         if start < self.due and not (last and self._cost < CHEAP_NS):

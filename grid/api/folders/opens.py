@@ -41,9 +41,9 @@ opened: dict[str, tuple[int, int]] = {}
 flags of all such opens.
 """
 missing: set[str] = set()
-"""The absolute paths where the task looked for a file and found none. If the task then writes such
-a file, what it writes may depend on the file having been absent. The file is therefore treated as
-if the task had read and modified it.
+"""The absolute paths where the task looked for a file and found none. If the task later creates
+such a file, the content may depend on the file having been absent. The merge therefore treats the
+file as if the task had read and modified it.
 """
 read_first: set[str] = set()
 """The absolute paths that were opened for reading before any write. They are used only if inotify

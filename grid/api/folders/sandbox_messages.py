@@ -10,7 +10,7 @@ script, hidden files simply seem not to exist, so this module follows these rule
 - A hidden folder must not be mistaken for an empty one. Listing it raises an error, or prints a
   warning if it is a private folder.
 - Only lookups by the job's own code are reported. Libraries probe for optional files all the time,
-  and the user doesn't miss those.
+  and it doesn't matter to the user if those files are hidden.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
 _ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
 """The standard modules whose lookups are attributed to the code that called them."""
 ITEMS_MAX: Final = 32
-"""The number of items of a list argument that are searched for paths. A longer list probably holds
-data rather than paths.
+"""Only this many items at the start of a list argument are searched for paths. A longer list
+probably holds data rather than paths.
 """
 
 

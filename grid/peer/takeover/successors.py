@@ -1,6 +1,7 @@
 """Searches for another machine that can take a job over.
 
-A job's leader searches if it can't start the job itself. `grid submit -d` searches before it lets
+A job's leader is the peer that runs its script. The leader searches if it can't start the job.
+`grid submit -d`, which leaves a job running in the background, also searches before it lets
 the user switch the machine off. A search repeatedly asks other peers to prepare the job (see
 `grid.peer.takeover.readiness`) until one is ready.
 
@@ -57,8 +58,8 @@ the job, it will have told the leader within this time. If the peer only gave up
 was leaving the grid, it will have disconnected within this time.
 """
 VOTERS_FIRST_S: Final = 10.0
-"""The time at the start of a search during which only voters are asked, provided that some voter is
-still preparing.
+"""For this long after a search starts, only voters are asked. Outsiders are asked sooner if no
+voter is still preparing the job.
 """
 OUTSIDERS_MAX: Final = 8
 """The number of outsiders that are asked in one round. The limit keeps a large grid from installing
@@ -169,7 +170,8 @@ class Search:
             self._widened_s = trio.current_time()
 
     def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
-        """Return reasons for `grid explain` that say which machines are preparing or unable.
+        """Return entries for `grid explain` that name the machines which are still preparing the
+        job or can't start it.
 
         `own` is this machine's own answer, if it should be included.
         """

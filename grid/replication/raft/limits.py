@@ -53,9 +53,9 @@ INFLIGHT_BYTES_MAX: Final = 1 << 20
 send queue for that follower.
 """
 LOG_BYTES_SNAPSHOT: Final = 4 << 20
-"""A new snapshot is requested when the entries after the previous snapshot exceed this size. A
-job's state has roughly the same size, so the log never takes much more disk space, or much longer
-to load, than the state itself.
+"""A new snapshot is requested when the entries after the previous snapshot exceed this size. The
+value is roughly the size of a job's state, which is what a snapshot holds. The log therefore never
+takes much more disk space, or much longer to load, than the state itself.
 """
 LOG_TRAIL_BYTES_MAX: Final = 1 << 20
 """The maximum size of the entries that stay in memory although a snapshot covers them. They let a

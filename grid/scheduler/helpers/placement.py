@@ -132,7 +132,8 @@ class Placement:
         """Take tasks from the queue for the peer `thief`, which has asked for work.
 
         The peer gets only enough tasks to stay busy until its next request. Returns the tasks, and
-        the number of seconds for which the peer should not pass them on.
+        the number of seconds for which `thief` should not hand them to other peers. That number
+        estimates how long it would take to move a task's input from `thief` to another peer.
         """
         queue = self._runner.queue
         works: list[TaskRange] = []
@@ -183,7 +184,8 @@ class Placement:
             self._runner.queue.placed.pop(stage, None)
 
     def sweep(self) -> None:
-        """Forget the tasks that ended without being placed. Call this once per heartbeat.
+        """Forget the tasks that ended before a peer was chosen for them. Call this once per
+        heartbeat.
 
         Such tasks were cancelled, or got the result that an earlier leader had recorded in the
         job's log.
@@ -195,7 +197,9 @@ class Placement:
             self._release(stage)
 
     async def run(self) -> None:
-        """Offer the queued tasks again whenever a peer has waited long enough, until cancelled."""
+        """Offer the queued tasks again whenever a delay that `locality.py` imposed on an idle peer
+        has passed. Runs until cancelled.
+        """
         while True:
             with trio.CancelScope(deadline=self.locality.retry_s) as self._timer:
                 await trio.sleep_forever()

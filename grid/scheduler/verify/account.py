@@ -125,10 +125,13 @@ class Account:
         used: Sequence[PeerId],
         basis: Basis,
     ) -> None:
-        """Report that `peer` disagrees with the peers in `used`, although it is not a proven liar.
+        """Report that `peer` disagrees with the peers in `used`, although `peer` is not a proven
+        liar.
 
-        The job fails if no convincing honest cause was found (`cause` is in `DOUBTS`) and the job
-        has already used unchecked results of `peer`.
+        `used` lists the peers whose result was accepted. `cause` is a possible honest explanation
+        of the difference, or "" if none was found. `DOUBTS` contains "" and the explanations that
+        are too weak to rule out a lie. The job fails if `cause` is in `DOUBTS` and the job has
+        already used unchecked results of `peer`.
         """
         if basis is Basis.VARIES and cause not in DOUBTS:
             self.tell(

@@ -23,7 +23,7 @@ from grid.worker.sandbox.sandbox import Command, Sandbox
 
 WRITABLE: Final = "spool", "work"
 """The subfolders of a job's folder to which the job can write. The daemon must not trust their
-contents. The same holds for the subfolder `private`, which has the job's /tmp and home folder.
+contents. Nor must it trust the subfolder `private`, which holds the job's /tmp and home folder.
 """
 
 
@@ -97,9 +97,8 @@ class SandboxSpec:
                 *visible.libraries(environment.library_path),
             ]
         else:
-            # Untrusted packages were installed into this environment, and may have added symbolic
-            # links to private files. The only link that is safe to follow is the one to the
-            # interpreter.
+            # This environment may contain untrusted packages, which may have added symbolic links
+            # to private files. The only link that is safe to follow is the one to the interpreter.
             python = environment.python
             programs = [
                 os.path.join(os.path.dirname(python), os.readlink(python))

@@ -62,8 +62,8 @@ def take_cgroup(folder: Path | None) -> Path | None:
 class Cgroup:
     """The cgroup of one job.
 
-    Above `memory_bytes`, the kernel slows the job's processes almost to a halt. That gives the
-    `Watch` time to choose which of them to kill.
+    If the job uses more memory than `memory_bytes`, the kernel slows its processes almost to a
+    halt. That gives the `Watch` time to choose which of them to kill.
     """
 
     def __init__(self, parent: Path, memory_bytes: int, threads: int) -> None:

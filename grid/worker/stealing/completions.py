@@ -79,8 +79,9 @@ class CompletionQueue:
         self.taken = trio.lowlevel.ParkingLot()
         """Coroutines wait here for the leader's next acknowledgement."""
         self.last_exchange_s = trio.current_time()
-        """The time from which the resend timeout is measured. It is reset by an acknowledgement, by
-        a resend, and by sending a batch when no other batch is unacknowledged.
+        """The time from which the resend timeout is measured. It is reset when an acknowledgement
+        arrives, when batches are sent again, and when a new batch is sent while no other batch
+        awaits an acknowledgement.
         """
         self._data = data
         self._identity = identity
