@@ -104,7 +104,9 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
 
 
 def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
-    """Return the id of the newest job, preferring running jobs, and tell the user which it is."""
+    """Return the id of the newest unfinished job, or of the newest job if all have finished. Tell
+    the user which job was chosen.
+    """
     from cli.display.overview import in_order
 
     if not jobs:

@@ -90,7 +90,7 @@ class Withdrawal(Struct, frozen=True, tag=3):
 class Extension(Struct, frozen=True, tag=4):
     """A statement by which an active member extends its own certificate until `until_s`.
 
-    The extension holds even if earlier certificates of the member's chain expire.
+    The extension holds even if the certificates that precede the member's own in `chain` expire.
     """
 
     chain: Chain

@@ -278,12 +278,16 @@ class _Entry:
     ) -> bool:
         """Return whether a call with these arguments needs a new stage.
 
-        A new stage is needed if this stage is closed. It is also needed if the function, or process
-        state that the task could observe, has changed since this stage was opened.
+        A new stage is needed if this stage is closed. It is also needed if the function has changed
+        since this stage was opened, or if the process has changed in a way that the task could
+        observe.
         """
         captures, stage = self.captures, self.stage
         if captures is None or stage.over or stage.total is not None or stage.classes_changed():
             return True
+        # Here `closed` describes the function, not the stage. Given only scalar arguments, a closed
+        # function uses nothing but those arguments and its captured values. Less of the process's
+        # state then has to be checked.
         closed = captures.closed and not kwargs
         if closed:
             for value in args:
@@ -382,7 +386,11 @@ class OpenFunctions:
 
 
 def _identity(function: Callable[..., Any]) -> Any:
-    """Return a key for a callable that is also equal for two accesses to the same bound method."""
+    """Return a key that identifies a callable.
+
+    Python creates a new object at each access to a bound method. All those objects get the same
+    key.
+    """
     if isinstance(function, types.MethodType):
         return id(function.__self__), id(function.__func__)
     return id(function)

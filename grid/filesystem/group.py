@@ -121,7 +121,8 @@ class Group:
     def hear(self, standing: Standing) -> None:
         """Handle a leader's description of its history.
 
-        Start a survey if that history differs from the local replica's history and outranks it.
+        Start a survey if that history differs from the local replica's history and would win a
+        merge with it. The history with the lower `rank` wins.
         """
         if (
             self.replica is not None
@@ -204,7 +205,8 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Create an empty catalogue if this peer should. Return whether this peer has a replica.
+        """Create an empty catalogue if this peer is the one that should found it. Return whether
+        this peer has a replica.
 
         Nothing is created if a reachable peer has a replica, or has a lower id than this peer.
         Unless `anyway` is set, nothing is created if a peer remembers an earlier catalogue.
@@ -247,8 +249,8 @@ class Group:
     async def _is_replaced(self, replica: CatalogueReplica) -> bool:
         """Return whether the replica can be deleted without the loss of an acknowledged entry.
 
-        That is the case if the leader of the replica's history has removed the replica from the
-        group, and the leader's log is at least as up to date as the replica's.
+        Two conditions must hold. The group's leader has removed the replica from the group, and the
+        leader's log is at least as up to date as the replica's.
         """
         best = witnesses.best_leader(
             witnesses.believed(await self._peers.survey(), self._peers.may_submit)
@@ -337,6 +339,8 @@ class Group:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
         standings = witnesses.believed(statuses, self._peers.may_submit)
+        # `standings` omits the leaders whose claim to lead is not credible, and their followers.
+        # `doubted` is true if the local replica was omitted.
         best, doubted = (
             witnesses.best_leader(standings),
             all(each.node != mine.node for each in standings),
@@ -380,9 +384,9 @@ class Group:
         if replica.state.awaited and keepers.are_back(
             replica.state.awaited, replica.history, statuses
         ):
-            # Writes wait until `complete` is true, and only a survey sets it. Clearing the flag
-            # thus ensures that all peers learn the confirmed group's members from a survey before
-            # the next write.
+            # All peers must learn the confirmed group's members before the next write, and they
+            # learn them from the leader's survey. Writes wait until `complete` is true, and only a
+            # survey sets it, so we clear it here.
             replica.complete = False
             with suppress(NoAnswer):
                 await replica.commit(self.event(Confirmed()))

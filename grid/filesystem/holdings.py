@@ -150,8 +150,8 @@ class Holdings:
         return self.folder / "tmp" / self._rng.randbytes(8).hex()
 
     def inventory(self, after: bytes) -> list[BlobId]:
-        """Return one page of the undamaged copies' names, in order, from the first after
-        `after`.
+        """Return one sorted page of the names of undamaged copies. The page holds only names that
+        are greater than `after`.
         """
         return sorted(blob for blob in self.copies if blob > after and blob not in self.damaged)[
             :INVENTORY_MAX
@@ -269,8 +269,8 @@ class Holdings:
     def _account(self, blob: BlobId, size: int) -> None:
         """Record that the copy of `blob` takes `size` bytes and is not damaged.
 
-        The blob store's quota changes by the same amount, so that copies do not use up the space
-        for jobs.
+        The blob store's quota grows or shrinks by as much as `used_bytes` does, so that copies do
+        not use up the space for jobs.
         """
         more = allocated(size) - (allocated(self.copies[blob].size) if blob in self.copies else 0)
         self.used_bytes += more
@@ -326,9 +326,10 @@ class Holdings:
     async def check(self, blob: BlobId, trust_s: float = TRUST_S) -> bool:
         """Return whether this peer has an undamaged copy of the blob.
 
-        The copy is hashed unless it is unchanged and was verified within the last `trust_s`. A good
-        copy is put back into the blob store if it is missing there. A bad copy is marked as damaged
-        and removed from the store, and is hashed again only if `trust_s` is 0.
+        The copy is hashed unless it is unchanged and was verified within the last `trust_s`
+        seconds. A good copy is put back into the blob store if it is missing there. A bad copy is
+        marked as damaged and removed from the store. Later calls hash a damaged copy again only if
+        their `trust_s` is 0.
         """
         copy, store = self.copies.get(blob), self.store
         if copy is None or (blob in self.damaged and trust_s):

@@ -43,6 +43,7 @@ ONE, MANY, CALL = 0, 1, CALLS
 a pair of `args` and `kwargs`, where `kwargs` may be None (`CALL`).
 """
 STORED = 3
-"""The kind of the segments that `grid.put` stores. The separate kind gives them a different hash,
-so that discarding a stored object never deletes an equal argument or result.
+"""The kind of the segments that `grid.put` stores. Because the kind is part of the segment, a
+stored object never has the same hash as an argument or result of equal value. Discarding the stored
+object therefore never deletes that argument or result.
 """

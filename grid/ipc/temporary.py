@@ -45,8 +45,8 @@ class TemporaryFolder:
         place = _roomy_place()
         os.makedirs(place, mode=0o700, exist_ok=True)
         self.path = Path(tempfile.mkdtemp(prefix=PREFIX, dir=place))
-        # The lock file gets its real name only after it is locked. Otherwise another process could
-        # see it unlocked and remove the folder.
+        # The lock file is created under a random name, and renamed to `_lock_name()` only after it
+        # is locked. Otherwise another process could see it unlocked and remove the folder.
         fd, unnamed = tempfile.mkstemp(dir=self.path)
         self._lock = open(fd, "rb")  # noqa: SIM115 - it is held until `remove`
         # If the file system has no locks, the file keeps its random name, and other processes leave

@@ -146,7 +146,9 @@ def read(tree: ast.Module, path: Path, finder: Finder) -> References:
 
 
 def join(left: str, right: str) -> str:
-    """Return two strings joined as os.path.join does."""
+    """Join two paths as `os.path.join` does. A path that starts with `ROOTED` counts as
+    absolute.
+    """
     return (
         right
         if right.startswith((ROOTED, "/")) or left in ("", ".")
@@ -413,8 +415,9 @@ class _Reader:
                     self._finder.exists_near(text, self._path.parent)
                     for text in self._values(value)
                 ):
-                    # After `DATA = "data"`, the script may read only `DATA + "/a.csv"`. The uses of
-                    # the variable are reported instead, so that the whole folder isn't sent.
+                    # After `DATA = "data"`, the script might read just one file, such as `DATA +
+                    # "/a.csv"`. We report the uses of the variable instead of this assignment, so
+                    # that the whole folder isn't sent.
                     return []
             case (
                 ast.Assign(targets=[target], value=value)

@@ -228,8 +228,9 @@ class JobMessages:
             return Nothing()
         needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
         answer = await self._steal(job, peer, message)
-        # A `bare` request comes from the leader, which is taking tasks back. The leader already
-        # knows the needed features, so they are not sent.
+        # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
+        # the leader, which is taking tasks back. The leader already knows the needed features, so
+        # they are not sent.
         return (
             Needs(job, needs, answer)
             if needs and isinstance(answer, Give) and not message.bare

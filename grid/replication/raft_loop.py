@@ -45,7 +45,9 @@ INBOX_BYTES_MAX: Final = 32 << 20
 ROUND_EVENTS_MAX: Final = 512
 """The maximum number of events in one round. All their writes share one fsync."""
 CLOCK_SLACK_S: Final = 1e-6
-"""The amount by which a timer may fire early, because deadlines are sums of floats."""
+"""The amount by which a timer may fire early. Deadlines are sums of floats, so they have rounding
+errors.
+"""
 STEPPED_DOWN: Final = b""
 """A special message by which a leader reports that it has stepped down. Followers normally ignore a
 new leader until the old leader has been silent for a while (see `stickiness.py`). After this

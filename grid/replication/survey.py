@@ -44,8 +44,8 @@ ANNOUNCEMENT_SLACK: Final = 3
 opened.
 
 A leader regularly sends numbered announcements to the whole grid. The next few to arrive may have
-been sent before the leader died, so they prove nothing. The old group counts as alive only when an
-announcement with an even higher number arrives.
+been sent before the leader died, so they do not prove that it is alive. The old group counts as
+alive only when an announcement arrives whose number is beyond those few.
 """
 
 

@@ -36,7 +36,7 @@ PRINT_ENTRY_BYTES = 64
 prints.
 """
 PROGRESS_S = 0.2
-"""The shortest wait before a poll returns only because the job's progress has changed. Progress can
+"""The minimum time that a poll waits if the job's progress is all that has changed. Progress can
 change thousands of times a second.
 """
 
@@ -203,7 +203,7 @@ class JobOutput:
         self.state = PENDING
         self.outcome: Outcome | None = None
         self.held_from: tuple[int, int] | None = None
-        """The positions in stdout and stderr from which output is withheld from users, or None if
+        """The positions in stdout and stderr after which output is withheld from users, or None if
         all output is shown. Output is withheld while it comes from a branch that may still be
         abandoned (see `JobLog.shorten`).
         """

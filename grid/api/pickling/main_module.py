@@ -137,7 +137,7 @@ class TaskMain(types.ModuleType):
         self.named: dict[str, Any] = {}
         """The script's functions and other named objects that `define` has created, by name."""
         self.classes: Any = weakref.WeakValueDictionary()
-        """The table of classes by identifier that cloudpickle uses while this module is
+        """The table that maps identifiers to classes. cloudpickle uses it while this module is
         `__main__`.
         """
         self.loaded_classes: weakref.WeakValueDictionary[bytes, type] = (
@@ -212,8 +212,9 @@ class TaskMain(types.ModuleType):
     def _define(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
 
-        Unpickling a global variable that refers to one of them can call this method early, through
-        `__getattr__`.
+        `complete` calls this method after it has loaded the global variables. But if a variable
+        refers to one of the functions or classes, unpickling the variable calls this method
+        earlier, through `__getattr__`.
         """
         data, self.definitions = self.definitions, b""
         if data:
@@ -248,8 +249,9 @@ def namespace() -> dict[str, Any]:
 
 
 loaded_classes: weakref.WeakValueDictionary[bytes, type] = weakref.WeakValueDictionary()
-"""The classes that were loaded with arguments or results, by their key in the `ClassTable`. Each
-`TaskMain` has its own such table, so `enter` rebinds this variable.
+"""The classes that were unpickled as part of tasks' arguments or results, by their key in
+`class_table.ClassTable`. Each `TaskMain` has its own dictionary of these classes, so `enter`
+rebinds this variable.
 """
 
 
@@ -340,8 +342,8 @@ def define(name: str, make: Callable[..., Any], arguments: tuple[Any, ...]) -> A
 def define_class(name: str, class_: type, known: bool = True) -> None:
     """Bind a class to `name` in a worker's `__main__`, unless the name is empty or dotted.
 
-    `known` says that the class existed before the current pickle began to load. Such a class is
-    protected from being overwritten by its copy in the `Rest` (see `keeps`).
+    `known` is True if the class existed before the current pickle began to load. The `Rest` holds a
+    copy of the class, and `keeps` stops that copy from overwriting the state of a known class.
     """
     module = current()
     if module is not None:

@@ -157,12 +157,13 @@ def set_code(folder: str) -> None:
 
 
 def reduce_path(value: Any) -> tuple[Any, ...] | None:
-    """Reduce a `Path` to a call with a single string, so that `relocatable` can find the job's
-    folder in it.
+    """Return a `__reduce__` value that pickles a `Path` as a single string, so that `relocatable`
+    can find the job's folder in it.
 
-    Python would pickle each component of the path separately. Return None if the value is not a
-    `PosixPath`, or if `set_code` was not called. Only the grid's own picklers use this function,
-    because users' pickles and cache keys must not change.
+    By default, Python pickles each component of the path separately. Return None if the value is
+    not a `PosixPath`, or if `set_code` was not called. Only the grid's own picklers use this
+    function, so that it doesn't change the pickles that users' code makes, or the cache keys
+    computed from them.
     """
     return (type(value), (str(value),)) if type(value) is pathlib.PosixPath and _code else None
 

@@ -40,8 +40,8 @@ SETTINGS: Final = {
 def read(url: str, follow: bool, position: dict[int, int] | None) -> Batch:
     """Return the values of the next messages of the topic at `url`.
 
-    `position` maps partitions to offsets, and a partition that it lacks is read from its beginning.
-    If `follow` is true and there are no new messages, wait up to `WAIT_S` for some.
+    `position` maps partitions to offsets. A partition that is not in `position` is read from its
+    beginning. If `follow` is true and there are no new messages, wait up to `WAIT_S` for some.
 
     Raises ValueError for a malformed URL, ModuleNotFoundError without confluent-kafka, and OSError
     if the topic can't be read.

@@ -46,8 +46,8 @@ if TYPE_CHECKING:
 
 COPY_S: Final = 10.0
 """The longest time that the script waits for the job's files to reach the replicas that have the
-feature. If that is not enough, copying can usually continue later, because a dropped replica
-deletes its files only when it needs the space.
+feature. After that time, the replicas without the feature are dropped anyway. The files can usually
+still be copied from their peers, which delete the files only when they need the space.
 """
 WAITING_MAX: Final = 65_536
 """The number of requests that may wait at once. Each process of a job asks once per feature."""
@@ -75,7 +75,7 @@ class NeedGate:
         return self.access.jobs.board.needs
 
     def lacks(self, peer: PeerId) -> bool:
-        """Return True if a connected peer lacks a feature that the job needs."""
+        """Return True if the job needs a feature that `peer` is not known to have."""
         return bool(self.access.missing(peer, self.run.spec))
 
     def ask(self, request: wire.Need, post: Post, nested: bool) -> None:
@@ -116,8 +116,9 @@ class NeedGate:
                 )
             self._table.add(run.spec, [feature])
             run.abandon()
-            # If no voter can take over, this peer is elected again. It then searches for a
-            # successor (see `grid.peer.takeover.replicated_run`).
+            # The voters are the replicas that elect the leader. If none of the others can take
+            # over, this peer is elected again. It then searches for a successor (see
+            # `grid.peer.takeover.replicated_run`).
             replica.resign(self.access.runners(replica.voters, run.spec) or [self.access.jobs.me])
             # `abandon` has cancelled this coroutine, so the sleep ends at once.
             await trio.sleep_forever()

@@ -81,7 +81,9 @@ class CandidateRole(LeaderRole):
             self._become_follower(self.term, None)
 
     def _hears_leader(self) -> bool:
-        """Return whether a leader is known and was heard within the shortest election timeout."""
+        """Return whether this member has heard from a known leader within the minimum election
+        timeout.
+        """
         if self.role is Role.LEADER:
             # This member is the leader itself. It must still have its majority, because it would
             # otherwise have stepped down.

@@ -27,8 +27,9 @@ class Entry(NamedTuple):
     none.
     """
     what: tuple[int, Where, bytes, int] | TaskFailed | None
-    """A result as (first, result, peer, elapsed_us), or a failure, or None if the result is lost.
-    `result` can hold the values of several tasks, and `first` is the number of the first such task.
+    """The outcome: a result as (first, result, peer, elapsed_us), a failure, or None if the result
+    is lost. `result` can hold the values of several tasks, and `first` is the number of the first
+    of those tasks.
     """
 
     def part(self, lo: int, hi: int) -> Entry:

@@ -44,8 +44,8 @@ class ClaimTable:
     def pace(self) -> float:
         """Update and return the interval between heartbeats, which grows with the number of peers.
 
-        The interval never shrinks. Otherwise a peer that still used the longer interval would be
-        treated as lost.
+        The interval never shrinks. If it did, a peer that had not yet learned of the change would
+        send its heartbeats too late, and would be treated as lost.
         """
         while self.interval_s * limits.CLAIMANTS_MAX < len(self._heard_s) * limits.HEARTBEAT_S:
             self.interval_s *= 2

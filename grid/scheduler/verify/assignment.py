@@ -55,8 +55,9 @@ class Assignment:
         self._wait_s = max(wait_s, 2 * PATIENCE_S)
         self._idle: dict[PeerId, Steal] = {}
         """The helpers that asked for tasks and got none, each with its request."""
-        # The leader's own workers must follow the same rules as helpers. No task has been queued
-        # yet, so the runner's queue can be replaced.
+        # The rules about which machine may run a task also apply to the leader's own workers. No
+        # task has been queued yet, so we can replace their queue with one that enforces those
+        # rules.
         self._queue = context.scheduler.runner.queue = _OwnQueue(self._choose_here)
 
     def waiting(self) -> list[TaskRange]:
@@ -107,7 +108,7 @@ class Assignment:
         """Remove a helper's next tasks from the queues, and return them.
 
         The helper's checks come first, and then new tasks. If there are neither, the helper gets
-        tasks that are overdue on other peers, and runs them in parallel with those peers.
+        copies of tasks that are overdue on other peers. Those peers keep running the tasks too.
         """
         speculator, due = self._speculator, self._validator.due[peer]
         works: list[TaskRange] = []
@@ -168,7 +169,9 @@ class Assignment:
                     count -= hi - lo
 
     def hand_out(self) -> None:
-        """Queue the leader's own checks, and notify the idle helpers for which there is work."""
+        """Queue the checks that the leader itself must run. Notify each idle helper for which there
+        is work.
+        """
         runner, due = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:
@@ -182,8 +185,9 @@ class Assignment:
     def sweep(self, now_s: float, installing: bool) -> str:
         """Return a sentence about the machines that the job lacks, or "" if it lacks none.
 
-        Call this once per heartbeat. A lasting shortage is reported to the user, and finally fails
-        the job. The time does not count while a helper is `installing` the job's packages.
+        Call this once per heartbeat. A lasting shortage of machines is reported to the user, and
+        finally fails the job. While a helper is `installing` the job's packages, the duration of
+        the shortage is reset to zero.
         """
         self.verifier.sweep()
         shortage = next(self._shortages(), "")

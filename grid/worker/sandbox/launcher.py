@@ -181,8 +181,9 @@ def set_last_pid(init: int, pid_max: int) -> None:
         os.wait()
         return
     try:
-        # A parent id of 0 proves that this process is inside the namespace, so the writes below
-        # won't affect the whole machine.
+        # `getppid` returns 0 if the parent is in another PID namespace. That proves that this
+        # process is inside the sandbox's namespace, so the writes below won't affect the whole
+        # machine.
         if os.getppid() == 0:
             # A PID namespace has its own pid_max only from Linux 6.14 on. On older kernels, writing
             # the file would change the limit for the whole machine.

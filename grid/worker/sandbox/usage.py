@@ -173,17 +173,21 @@ def _unix_sockets(network: str) -> int:
 
 
 def _socket_bytes_max() -> int:
-    """Return the most unread data that one Unix socket can have sent.
+    """Return an upper bound on the bytes that one Unix socket has sent and its receiver has not
+    read.
 
-    The limit is twice the socket's buffer, because an almost full buffer still accepts one more
-    message.
+    The bound is twice the size of the socket's buffer, because an almost full buffer still accepts
+    one more message.
     """
     with socket.socket(socket.AF_UNIX) as probe:
         return 2 * probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
 
 
 def _unowned_tcp_bytes(network: str) -> int:
-    """Return the bytes queued in TCP connections that are not accepted yet or already closed."""
+    """Return the bytes queued in TCP connections that no process has open.
+
+    Such a connection either has not been accepted yet, or has already been closed.
+    """
     if not re.search(
         rb"TCP6?: inuse [1-9]", read(f"{network}/sockstat") + read(f"{network}/sockstat6")
     ):

@@ -70,7 +70,10 @@ class GrantIntake:
         epoch: int,
         held: Callable[[], Container[int]],
     ) -> None:
-        """Accept grants of `leader`'s epoch. `held()` returns the stages that have tasks here."""
+        """Prepare to accept grants in `epoch`, during which `leader` leads the job.
+
+        `held()` returns the stages that have tasks on this machine.
+        """
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
         """The hash that identifies each stage's function, which stays the same across epochs."""
@@ -102,9 +105,9 @@ class GrantIntake:
     def proofs(self, latest: bool = False) -> list[GrantChain]:
         """Return messages that prove to the leader which tasks this peer was granted.
 
-        The leader accepts results only for tasks that it knows were granted to this peer. The
-        messages therefore contain the grants that the leader did not itself sign in this epoch.
-        With `latest`, only the most recent chain of grants is included.
+        The leader accepts results only for tasks that it knows were granted to this peer. It
+        already knows the grants that it signed itself in this epoch, so the messages contain all
+        other grants. With `latest`, only the most recent chain of grants is included.
         """
         present = self._leader, self._epoch
         chains = list(self.chains)[-1 if latest else 0 :]

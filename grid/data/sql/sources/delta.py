@@ -147,7 +147,8 @@ def rewrite_delta_file(
             if names
             else own
         )
-        # The mask may end at the last deleted row, so it is padded with True.
+        # `kept` may end at the last deleted row, before the end of the file, so it is padded with
+        # True.
         masks = [] if kept is None else [kept]
         mask = pa.concat_arrays([*masks, pa.repeat(True, source.metadata.num_rows)])
 
