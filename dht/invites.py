@@ -2,9 +2,9 @@
 
 A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). The
 grant is stored as a record under the id of the invite's public key. The inviter's certificate chain
-would not fit into the same datagram, so the record omits the chain. However, every peer that stores
-a record also keeps the chain of the member that signed the record. A reader therefore fetches the
-chain from the storing peer, and uses it to verify the grant.
+would not fit into one datagram together with the record, so the record omits the chain. However,
+every peer that stores a record also keeps the chain of the member that signed the record. A reader
+therefore fetches the chain from the storing peer, and uses it to verify the grant.
 
 The uses of an invite are counted by `dht.core.roster`, not here.
 """

@@ -17,12 +17,12 @@ from cli.display.console import console
 from dht.core.rates import Buckets
 
 WARNINGS = (1 / 60, 20)
-"""The rate per second and the burst size for warnings and errors from one line of source code. The
-rate is low because the first few entries of a kind are enough.
+"""The rate limit for the warnings and errors that one line of source code logs, as (entries per
+second, burst size). The rate is low because the first few entries of a kind are enough.
 """
 NOTES = (1.0, 200)
-"""The rate and burst size for informational entries. They are higher because a user may submit many
-jobs in a row.
+"""The rate and burst size for informational entries. Both are higher than in `WARNINGS`, because a
+user may submit many jobs in a row.
 """
 ENTRY_CHARS_MAX = 8_000
 """The maximum length of an entry, which suffices for a traceback. Longer entries are shortened by

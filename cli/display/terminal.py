@@ -1,8 +1,8 @@
 """Filters a job's output before it reaches the user's terminal.
 
 A job runs on other people's machines, so its output may contain malicious escape sequences. The
-filter is an allowlist that keeps colours and progress bars working. The output may move the cursor
-and redraw lines, but only lines that the job itself has written.
+filter is an allowlist that keeps colours and progress bars working. The output is allowed to move
+the cursor, but it can redraw only the lines that the job itself has written.
 
 The output can't alter earlier screen content, the window title, the clipboard or the terminal's
 modes. Nor can it make the terminal send a reply, or reverse the direction of text. These guarantees

@@ -1,13 +1,15 @@
 """Works out which member invited which, and therefore which members a revocation also removes.
 
-Revoking a key breaks every certificate chain that contains it, so the members that it invited would
-lose their membership too. A revocation therefore lists the members to keep. `machines` builds the
-graph of invitations, and `plan` computes that list when an admin revokes a member.
+Revoking a key breaks every certificate chain that contains it, so the members that the key's holder
+invited would lose their membership too. A revocation therefore lists the members to keep.
+`machines` builds the graph of invitations, and `plan` computes that list when an admin revokes a
+member.
 
 A member that may invite can sign a certificate for any key, without the consent of the key's
 holder. A certificate alone therefore does not prove who invited a machine. Only evidence from the
 machine itself counts: the join request that it signed, or the chain that it presented in a
-handshake. Otherwise a hostile member could get innocent machines removed together with itself.
+handshake. Otherwise a hostile member could get innocent machines removed: it would certify their
+keys, and its own revocation would then remove them too.
 """
 
 from __future__ import annotations
@@ -85,9 +87,9 @@ def plan(
     If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
     only the machines that `target` certified without an invite are removed, with their descendants.
 
-    That second case relies on the recorded admissions to show which machines used an invite. If
+    Without `with_invited`, the recorded admissions must show which machines used an invite. If
     `target` is the founder or joined before admissions were recorded, the records may be
-    incomplete, so all machines stay.
+    incomplete, so no machine other than `target` is removed.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {

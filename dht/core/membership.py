@@ -12,10 +12,10 @@ the founder A invites B and B invites C, then C's chain is (root signs A, A sign
   use this field to decide whose jobs run without a sandbox, so a signer must not be able to name an
   arbitrary person. The owner must be the new machine itself or the signer's owner, unless the
   signer is an admin.
-- A revoked key invalidates every chain that contains it, unless an admin has explicitly kept a
-  later certificate of the chain.
-- An expired certificate also invalidates the chain, unless it or a later certificate of the chain
-  has been extended.
+- A revoked key invalidates every chain that contains it, unless an admin has exempted a certificate
+  that comes after that key in the chain (see `Amendments.kept`).
+- An expired certificate also invalidates the chain, unless that certificate, or one after it in the
+  chain, has had its lifetime extended.
 - A chain's signatures are verified once and the result is cached. Expiry and revocation are checked
   on every use.
 """
@@ -249,7 +249,7 @@ class Membership:
     """This peer's membership: its grid, its key, its chain and the revocations that it knows.
 
     The constructor checks only that the chain starts at the grid's root and ends at this peer's
-    key. A full check needs the time, so call `check(self.chain, now_s)` for that.
+    key. A full check needs the current time, so call `check(self.chain, now_s)` for that.
     """
 
     def __init__(
@@ -305,7 +305,7 @@ class Membership:
         """Return a chain for the new member `key`: this peer's chain and one new certificate.
 
         If `owner` is empty, the new member is its own owner. Raises `MembershipError` if this peer
-        may not issue the certificate.
+        is not allowed to issue the certificate.
         """
         owner = owner or peer_id(key)
         if not self.roles & Role.INVITE:

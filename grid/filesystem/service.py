@@ -210,8 +210,8 @@ class FileService:
     async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
         """Wait until the handover is complete or has stalled.
 
-        Return the number of files that still exist only on this peer, and whether no other peer is
-        available to take them.
+        Return the number of files that still exist only on this peer, and a flag that is true if no
+        other peer is available to take them.
         """
         peers, before, moved_s = self.node.peers, None, 0.0
         while True:

@@ -43,8 +43,8 @@ CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
 """Environment variables that each machine sets for itself, so the user needn't send them."""
 PREFIX_MIN = 3
-"""The minimum length at which a string such as "APP_" is treated as a prefix of the names of
-environment variables.
+"""The minimum length of a prefix of environment variable names. A string in the script, such as
+"APP_", counts as a prefix if it has at least this length and ends with an underscore.
 """
 PARSERS = re.compile(
     r"\bparse_args"
@@ -86,7 +86,7 @@ class Submission:
     """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
     """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
-    are no such files, or if the script never checks for files.
+    are no such files, or if the script never checks whether a file exists and never lists a folder.
     """
     lay_out: bool = False
     """True if each machine must download all input files before its first task. Otherwise a machine
@@ -256,6 +256,8 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
 
 def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
     """Warn about options of `grid submit` that the user typed after the script's name.
+
+    Such options are passed to the script, so `grid submit` does not apply them.
 
     There is no warning if the script's source mentions the option or uses an argument parser.
     """

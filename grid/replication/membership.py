@@ -6,14 +6,15 @@ Each job has such a group (`repair.py`), and so does the catalogue of file names
 (`grid.filesystem.group`). A leader calls this module regularly, and each time takes at most one of
 these steps:
 
-1. Remove a member that is lost. The caller decides which member that is, because the two kinds of
-   group have different timeouts and learn in different ways that a peer has gone.
+1. Remove a member that is lost. The caller decides which member is lost, because a job's group and
+   the catalogue's group have different timeouts and different ways to detect that a peer has gone.
 2. Otherwise, promote a learner that has caught up with the log.
 3. Otherwise, if the group is too small and has no learner, add a peer as a learner. The caller
-   finds and asks that peer.
+   finds that peer and asks it to join.
 
-A new member starts as a learner because a voter with an empty log would enlarge the majority
-before it could help to form one. This module does no I/O.
+A new member starts as a learner because a voter with an empty log could raise the number of voters
+needed for a majority, while being unable to acknowledge new entries until it has caught up. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ def next_config(
 
     The group should have `size` voters. If it has that many already, a learner that has caught up
     is removed instead of promoted. The exception is a learner on the peer `recruit`, which is
-    always promoted.
+    promoted even if the group is full. A job's leader names a recruit when none of the voters can
+    run the job.
     """
     config = raft.log.config
     if lost is not None:

@@ -12,8 +12,9 @@ or refuses the connection.
 - The initiator verifies the responder's membership before it reveals its own identity.
 - The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
   valid tag, the responder does no expensive work and reveals only its protocol version.
-- An attacker must not receive more bytes than it sent. If the responder's hello is longer than the
-  initiator's first message, the responder first asks the initiator to send padding.
+- To prevent traffic amplification, an unauthenticated initiator must not receive more bytes than it
+  sent. If the responder's hello is longer than the initiator's first message, the responder first
+  asks the initiator to send padding.
 - A handshake has a deadline. If it fails, the stream is closed and a `HandshakeError` is raised.
 - A record's length prefix is authenticated, so an attacker cannot split or merge records.
 - Records may exceed the 65,535 bytes that the Noise specification allows, since that limit is meant
@@ -199,9 +200,9 @@ async def initiate(
     """Run the handshake as the side that connects. Return the channel and the responder's verdict.
 
     If `expected` is given, the responder must have that id. A machine that is joining passes its
-    invite's key as `invite`. `authenticated` is called after the responder has proven its identity
-    and before this side does, and it may raise an exception to abort the handshake. `verdict_s` is
-    the timeout for the verdict.
+    invite's key as `invite`. `authenticated` is called after the responder has proven its identity,
+    and before this side reveals its own. The callback may raise an exception to abort the
+    handshake. `verdict_s` is the timeout for the verdict.
 
     Raises `Refused` if the responder declines, and another `HandshakeError` for other failures. The
     stream is closed on any failure, including cancellation.
@@ -250,9 +251,9 @@ async def respond(
 ) -> SecureChannel:
     """Run the handshake as the side that accepts. Raises HandshakeError after closing the stream.
 
-    The returned channel's hello proves only that the initiator holds its key. The caller must check
-    the initiator's membership or invite, and then send a verdict. `turn` is awaited before any
-    expensive cryptography, so that the caller can limit the rate of handshakes.
+    The returned channel's hello proves only that the initiator holds the key that the hello names.
+    The caller must check the initiator's membership or invite, and then send a verdict. `turn` is
+    awaited before any expensive cryptography, so that the caller can limit the rate of handshakes.
     """
     async with _guarded(stream):
         with _deadline(HANDSHAKE_S):

@@ -1,10 +1,10 @@
 """The messages with which two peers identify themselves when a connection opens.
 
 The Noise handshake (`grid.transport.channel`) proves only that each side holds a Noise static key,
-which each process generates at startup. Each side therefore also sends a `Hello`. It contains a
-signature over that static key by the peer's permanent ed25519 key, and a certificate chain that
-shows that the permanent key belongs to a member of the grid. A machine that is still joining has no
-chain, so it adds a signature by its invite's key instead.
+which each process generates at startup. Each side therefore also sends a `Hello`. In it, the peer
+signs that static key with its permanent ed25519 key. The hello also contains a certificate chain,
+which shows that the permanent key belongs to a member of the grid. A machine that is still joining
+has no chain, so it adds a signature by its invite's key instead.
 
 A hello must not be trusted until `Credentials.read` has verified its signatures. Its chain is
 verified separately, by `Credentials.check_member`. The side that accepted the connection finally
@@ -53,7 +53,9 @@ class Hello(codec.Struct, frozen=True):
     version: str = ""  # The version of peergrid, for display.
     info: bytes = b""  # Data for higher layers, which the transport does not interpret.
     claim: Claim | None = None
-    """A joining machine's signed request, which proves to other members that it used the invite."""
+    """A joining machine's signed request, which proves to other members that the machine used the
+    invite.
+    """
     invite: bytes = b""
     """The public key of a joining machine's invite."""
     invite_signature: bytes = b""
@@ -93,7 +95,8 @@ class Code:
     DUPLICATE: Final = "duplicate"  # Both sides dialled, and the responder's connection wins.
     REFUSED: Final = "refused"  # The certificate, invite or purpose is not acceptable.
     FULL: Final = "full"  # The responder is overloaded, so the initiator should retry later.
-    # An older process has the initiator's key. The verdict's `text` gives its address.
+    # A process that started earlier already uses the initiator's permanent key. The verdict's
+    # `text` gives that process's address.
     TWIN: Final = "twin"
 
 
@@ -139,7 +142,11 @@ class Credentials:
         self.signature = self.identity.sign(STATIC_DOMAIN, self.static_public)
 
     def hello(self, purpose: str, invite: Identity | None = None) -> bytes:
-        """Return this side's encoded hello. With `invite`, it has no chain and no description."""
+        """Return this side's encoded hello.
+
+        A joining machine passes its invite's key as `invite`. Its hello has no chain and none of
+        the fields of `HelloInfo`.
+        """
         if invite is not None:
             proof = invite.sign(JOIN_DOMAIN, self.identity.public + self.static_public)
             hello = Hello(

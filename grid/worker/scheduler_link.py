@@ -26,7 +26,7 @@ class SchedulerLink(Protocol):
         """Report output that a task wrote to stdout or stderr."""
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
-        """Forward a worker's message about nested calls, which are tasks that its task submits."""
+        """Forward a worker's message about nested calls, which are calls that a task submits."""
 
     def relay_closed(self, worker: WorkerHandle) -> None:
         """Report that a worker whose tasks made nested calls has exited."""

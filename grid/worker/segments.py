@@ -1,8 +1,8 @@
 """A sorted table that finds the segment holding a given task's arguments.
 
 A segment holds the pickled arguments of consecutive tasks. Arguments are pickled, transferred and
-released one segment at a time. Tasks are scheduled independently of that, so a range of tasks may
-begin or end in the middle of a segment. This module does no I/O.
+released one segment at a time. Tasks are scheduled without regard to segments, so a range of tasks
+may begin or end in the middle of a segment. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import msgspec
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """A description of the `size` bytes of arguments of the tasks [first, first + count)."""
+    """Describes the arguments of the tasks [first, first + count), which take `size` bytes."""
 
     first: int
     count: int
@@ -38,8 +38,8 @@ class SegmentTable:
     def __init__(self) -> None:
         self._firsts: list[int] = []
         self._segments: list[Segment] = []
-        # Tasks finish roughly in order, so most segments are removed from the front, which is slow
-        # for a list. Such segments therefore stay in the lists until `_compact` runs, and
+        # Tasks finish roughly in order, so most segments are removed from the front. Deleting the
+        # first item of a list is slow, so such segments stay in the lists until `_compact` runs.
         # `_removed` counts them.
         self._removed = 0
 

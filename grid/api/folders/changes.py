@@ -64,8 +64,8 @@ warning.
 LEFTOVER: Final = -3
 """The kind of a change to a file in a sandbox's /tmp or home (see `private.py`).
 
-`data` holds the last bytes of the file, which may be all of them. `before` holds the file's
-`private.Version` as JSON, or b"" if the task has removed the file.
+`data` holds the end of the file, or the whole file. `before` holds the file's `private.Version` as
+JSON, or b"" if the task has removed the file.
 """
 MAP_BYTES: Final = 64 << 10
 """The size from which a file's contents are memory-mapped instead of read."""
@@ -167,8 +167,9 @@ def explicit_mtime_ns(path: str, since_ns: int) -> int:
     """Return a file's modification time if a program has set it explicitly, and 0 otherwise.
 
     For example, `shutil.copy2` sets the time explicitly. The caller must know that the file was
-    written after `since_ns`, a value of `now_ns`. A plain write then can't have produced a
-    modification time before `since_ns`, or after the inode's change time.
+    written after `since_ns`, a value of `now_ns`. A plain write gives a modification time between
+    `since_ns` and the inode's change time, so a time outside that range must have been set
+    explicitly.
     """
     found = os.lstat(path)
     return (
@@ -383,8 +384,9 @@ _made_ns = 0
 def _keep_order(path: str, time_ns: int) -> None:
     """Set a file's modification time to `time_ns`.
 
-    If `time_ns` is 0, ensure instead that the file is newer than the previous file that got no
-    explicit time. A script that sorts files by time then sees the order in which they were applied.
+    If `time_ns` is 0, ensure instead that the file is newer than the last file for which `time_ns`
+    was also 0. A script that sorts files by time then sees them in the order in which their changes
+    were applied.
     """
     global _made_ns
     if not time_ns:
@@ -507,7 +509,8 @@ class Arrivals:
             del pieces[:at]
             at = 0
         elif at and pieces[at - 1][1] == APPENDED and pieces[at - 1][0] == (key[0], key[1] - 1):
-            # No task can fall between two consecutive tasks, so one piece can represent both.
+            # The previous piece was appended by the task just before this one. No other task's
+            # bytes can belong between the two, so they are merged into one piece.
             pieces[at - 1] = key, APPENDED, pieces[at - 1][2] + length
             return
         pieces.insert(at, (key, change.kind, length))
@@ -527,8 +530,8 @@ class Arrivals:
         """Raise GridError if the file has changed since the version that this EDIT started from.
 
         Two tasks that create the same new file with identical contents, such as a cache, only cause
-        a warning. If the file existed before, even identical contents are a conflict: each task has
-        added something, and one of the additions would be lost.
+        a warning. If the file existed before the tasks ran, they conflict even if they produce
+        identical contents: each task has added something, and one of the additions would be lost.
         """
         path = path_of(self._root, change.name)
         now = digest(path) if state_of(path) else b""

@@ -2,12 +2,14 @@
 
 A worker can't import a class that the user's script defines, so it builds a copy from the pickle.
 When a task returns an instance, the script expects `isinstance(result, Point)` to hold for its
-original class. Each such class therefore gets an identifier when it is first pickled, and keeps it
-in every process of the job. Loading a pickle reuses the class that already has the identifier.
+original class. Each such class therefore gets an identifier when it is first pickled. The
+identifier is the same in every process of the job. Loading a pickle reuses the class that already
+has the identifier.
 
-cloudpickle has the same mechanism, and we share its tables, but its identifiers are random. Ours
-are a hash of the job, the class's module, its qualified name, and the number of earlier classes
-with that name. A restarted script therefore produces the same pickles as its first run.
+cloudpickle has the same mechanism, and we use its lookup tables. However, cloudpickle's identifiers
+are random. Each of ours is a hash of the job, the class's module, its qualified name, and the
+number of earlier classes with that name. A restarted script therefore produces the same pickles as
+its first run.
 
 Loading a pickle never modifies a class in the process that defined the class.
 """
@@ -75,8 +77,8 @@ class _Loading(threading.local):
     """The per-thread context for the functions below, which pickles call while they are loaded."""
 
     classes: Mapping[bytes, tuple[str, bytes]] = {}
-    """The identifier and the pickle of each class in the segment (a batch of pickled values) that
-    is being loaded, by the class's key.
+    """The classes in the segment (a batch of pickled values) that is being loaded. Each class's
+    key, which is a hash, maps to the class's identifier and pickle.
     """
     states: dict[type, list[Any]] | None = None
     """The class states that the current pickle contains, by class. They are collected only while
@@ -132,8 +134,9 @@ def settle_class(class_: type, state: Any) -> None:
     """Set the attributes of a class from its pickled state, even if the class was loaded before.
 
     A class is left unchanged if this process defined it. It is also left unchanged if `state`
-    merely repeats a state that was loaded earlier. That happens when a worker later loads the rest
-    of the script's global variables (see `main_module.keeps`).
+    merely repeats a state that was loaded earlier. Such a repeat occurs when a worker loads the
+    script's global variables in two parts, and both parts contain the class (see
+    `main_module.keeps`).
     """
     if loading.states is not None:
         loading.states.setdefault(class_, []).append(state)

@@ -2,9 +2,11 @@
 
 After `grid.connect`, the peer (the grid's daemon) forwards each line that a task prints to the
 connected process, which writes it to `sys.stderr`. In a notebook, `sys.stderr` uses a context
-variable to choose the cell that gets the text. We therefore save the `contextvars` context of the
-latest call of each stage, and write the stage's output within that context. A stage holds the calls
-of one `map`, or the submitted calls of one function.
+variable to choose the cell that gets the text.
+
+A stage is a group of calls: those of one `map`, or the submitted calls of one function. For each
+stage, we save the `contextvars` context in which its latest call was made. We write the stage's
+output within that context, so that the output reaches the right cell.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 A function depends on more than its arguments. It may read names in `__main__`, environment
 variables, or files in the working folder. When a script calls `map` or `submit`, we therefore
-capture everything in which its process differs from a fresh process of the job, and send that with
-the function. A worker applies the state before it loads the function. Each kind of state is handled
-by one `Aspect`.
+capture how its process differs from a fresh process of the job. We send these differences
+with the function. A worker applies the state before it loads the function. Each kind of state is
+handled by one `Aspect`.
 
 - If nothing differs, only the function's own pickle is sent.
 - After a failure, the script is run again and its calls are matched with recorded results by their

@@ -55,9 +55,10 @@ def finish() -> None:
 def _keep_modules() -> None:
     """Make Python clear the script's globals at exit, which closes any open files in them.
 
-    At exit, Python clears the globals only of modules that are still alive. A module's globals can
-    outlive the module if something else refers to them, and would then never be cleared. We
-    therefore store a reference to each module in its own globals.
+    At exit, Python clears the globals only of modules that are still alive. If something else
+    refers to a module's dictionary of globals, that dictionary can outlive the module and is never
+    cleared. We therefore store a reference to each of the user's modules in that module's own
+    dictionary, so that the module lives as long as the dictionary does.
     """
     for name, module in list(sys.modules.items()):
         # Checking a module's path raises OSError if the script has removed its working folder.

@@ -1,7 +1,8 @@
 """Distributed SQL queries (`grid.sql`).
 
-The query engine DataFusion plans and computes. The grid schedules the work, moves the data and
-recovers from failures. `query.py` drives a query through these steps, so read it first:
+DataFusion, a query engine, plans each query and computes its rows. The grid schedules the work,
+moves the data and recovers from failures. `query.py` drives a query through these steps, so read it
+first:
 
 1. Every table is turned into Parquet files. `sources/` handles databases, lake tables and views,
    and `tables.py` handles files and data frames. `convert.py` and `readers.py` convert CSV, JSON
@@ -16,8 +17,8 @@ recovers from failures. `query.py` drives a query through these steps, so read i
 DataFusion's errors, `progress.py` shows a progress bar, and `command.py` is the script behind the
 command `grid sql`.
 
-Only tasks import DataFusion. The command line imports several of these modules without having
-DataFusion or pyarrow, so those packages are imported inside functions.
+Only tasks import DataFusion. The command line imports several of these modules even where
+DataFusion and pyarrow are not installed, so those two packages are imported only inside functions.
 """
 
 DATAFUSION = 55

@@ -223,8 +223,8 @@ def _texts(column: Any) -> Any:
     # instead.
     if pa.types.is_decimal(kind) and pc.any(pc.match_substring(texts, "E")).as_py():
         return each("{:f}".format)
-    # Arrow writes floats of 1e10 and above with an exponent. Python writes all digits up to 1e16,
-    # so it formats such a column instead.
+    # Arrow writes floats of 1e10 and above with an exponent, while Python writes all digits up to
+    # 1e16. We therefore let Python format such a column.
     if pa.types.is_float64(kind) and pc.any(pc.match_substring(texts, "e+")).as_py():
         return each(repr)
     # Append ".0" to whole numbers, so that they are read back as floats.

@@ -4,8 +4,9 @@ A stage is a part of a query's plan. Its tasks write their rows to files, which 
 
 Suppose that a query joins all sales with the shops of one city. Most sales have no match, but they
 would all be shuffled before the join drops them. A runtime filter drops them earlier. It is a semi
-join against the keys of the join's small (left) side, placed in the earlier stage that produces the
-large (right) side. That stage then has to wait for the small side.
+join that keeps only the rows whose key occurs in the original join's small (left) side. The filter
+is placed in the stage that produces the large (right) side, so that stage has to wait for the small
+side.
 
 The planning task calls `added` to insert filters wherever they might help. Just before a stage
 runs, the real size of the small side is known, and the script calls `pruned` to remove the filters
@@ -15,7 +16,8 @@ These rules keep the query correct:
 
 - A filter removes only rows that the join would drop anyway, so removing a filter is always safe.
 - A filter moves down the plan only through operators that leave the key unchanged and have no row
-  limit. It enters only stages that have a single reader, because another reader may need the rows.
+  limit. A filter enters a stage only if the stage's output has a single reader, because a second
+  reader might need the dropped rows.
 - A filter never enters a stage that the small side depends on, since that stage would then wait for
   itself.
 """
@@ -34,8 +36,8 @@ from grid.data.sql.stages import Stage
 BYTES_MIN, BYTES_MAX = 64 << 10, 2 << 20
 """The bounds on the size of the small side, which every task must fetch in full.
 
-A filter is worthwhile up to `BYTES_MIN`, and never above `BYTES_MAX`. In between, `INPUT_RATIO`
-decides.
+A filter is worthwhile if the small side is at most `BYTES_MIN`, and never if it exceeds
+`BYTES_MAX`. In between, `INPUT_RATIO` decides.
 """
 INPUT_RATIO = 8
 """The factor by which a task's own input must exceed the small side for a filter to pay off."""
@@ -85,7 +87,8 @@ def added(stages: list[Stage]) -> list[Stage]:
 def pruned(node: Node) -> Node:
     """Return the plan `node` without the filters whose small side turned out to be too large.
 
-    The plan's scans must already have their files, because the decision uses their sizes.
+    The input files must already be assigned to the plan's scans, because the decision uses the
+    files' sizes.
     """
     node = replace(node, inputs=tuple(map(pruned, node.inputs)))
     if not node.is_runtime_filter:
@@ -187,7 +190,8 @@ def _origin(node: Node, column: _Column) -> tuple[int, _Column] | None:
         return None
     if kept := packed(node.settings, plan.KEPT_COLUMNS):
         column = column._replace(at=kept[column.at])
-    # Stay above a condition on a file scan, because the condition is cheaper than our semi join.
+    # Don't move the runtime filter between a condition and its file scan. The condition is cheaper
+    # than our semi join, so it should see the rows first.
     if node.kind == Kind.FILTER:
         return None if node.inputs[0].kind == Kind.PARQUET_SCAN else (0, column)
     if node.join_type in (plan.LEFT_SEMI, plan.RIGHT_SEMI):

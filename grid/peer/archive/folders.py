@@ -112,8 +112,9 @@ def kept_since(folder: str, now_s: float) -> float:
     """Return the Unix time at which the job was archived, recording `now_s` if none is stored.
 
     The retention period starts at this time, and not when the job ended. Earlier releases kept jobs
-    without a time limit, so their old jobs would otherwise be deleted right after an upgrade. The
-    file is not synced, because losing it only keeps the job for longer.
+    without a time limit. If the period started when a job ended, an upgrade from such a release
+    would delete old jobs at once. The file is not synced, because if it is lost, the job is merely
+    kept for longer.
     """
     with contextlib.suppress(OSError, codec.CodecError):
         return codec.decode(read(f"{folder}/{KEPT}"), codec.Time)

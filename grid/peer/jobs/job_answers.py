@@ -49,7 +49,9 @@ a message.
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000
-"""The most archived jobs that are considered when the asker wants older jobs to be listed too."""
+"""The most archived jobs that are considered for a list of jobs when `ListQuestion.older` is
+true.
+"""
 MATCHES_MAX: Final = 8
 """The most archived jobs that are returned by a search for a name or an id prefix."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
@@ -91,9 +93,10 @@ class JobAnswers:
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
-            # Older releases don't know the error code "removed". If a leader sends them that code,
-            # they give up, although a replica may still have the job. Questions meant for a leader
-            # are therefore answered with "unknown-job", which makes the asker try the replicas.
+            # Older releases don't know the error code "removed". If an asker with such a release
+            # gets that code from a leader, it gives up, although a replica may still have the job.
+            # Questions meant for a leader are therefore answered with "unknown-job", which makes
+            # the asker try the replicas.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
@@ -362,9 +365,11 @@ def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
 def _files(outcome: Outcome | None, first: int) -> Reply:
     """Return the job's output files from index `first` on, as many as fit into a message.
 
-    The body of the reply is b"more" or b"end". Older releases don't split the list. Their questions
-    arrive with `first` = -1, and get the whole list with an empty body. When an older release is
-    asked, it likewise returns the whole list with an empty body.
+    The body of the reply is b"more" if further files remain, and b"end" otherwise.
+
+    Older releases don't split the list. A question from such a release arrives with `first` = -1,
+    and the reply is the whole list with an empty body. A peer that runs an older release also
+    replies in that form.
     """
     files = outcome.files if outcome else ()
     if first < 0:

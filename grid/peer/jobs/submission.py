@@ -46,8 +46,9 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
-"""The number of connected peers that a submission tries to have as candidates for each replica of
-the job's log. Among the candidates, the peers that have been running longest are preferred.
+"""The desired number of candidates for each replica of the job's log. A candidate is a connected
+peer that may run the job. If there are too few, this peer connects to more. Among the candidates,
+the peers that have been running longest are preferred.
 """
 CANDIDATES_S: Final = 0.5
 """The time that a submission waits for more connections if it has too few candidates."""
@@ -174,7 +175,10 @@ class Submissions:
         await self._connect(await self.node.crawl(), SEARCHED_MAX, SEARCH_S)
 
     async def _connect(self, contacts: Iterable[Contact], count: int, timeout_s: float) -> None:
-        """Connect to `count` random contacts that are not connected yet, for up to `timeout_s`."""
+        """Try to connect to `count` random contacts that are not connected yet.
+
+        Attempts that have not finished after `timeout_s` are abandoned.
+        """
         connected = {self.membership.identity.id, *self.mesh.connected()}
         others = [contact for contact in contacts if contact.id not in connected]
 

@@ -17,13 +17,14 @@ as damage:
 - After a torn write, each sector holds either the new bytes or the old content, which is zeroes or
   the end of the file. A frame whose sectors all arrived but whose checksum is wrong is therefore
   damage.
-- A new journal is written under a temporary name, and is renamed only after frame 0 was synced.
-  Any error in frame 0 is therefore damage.
+- A new journal is written under a temporary name, and is renamed only after frame 0 was synced. Any
+  error in frame 0 is therefore damage.
 - A small separate file, the mark, records how many bytes were synced. An invalid frame within those
   bytes is damage.
 
-One case is misjudged. A flipped bit in the last frame looks like a torn write if the frame's
-payload contains a whole sector of zeroes and the mark was lost too.
+One case is misjudged. Suppose that the mark is lost, and that the last frame's payload contains a
+whole sector of zeroes. That sector looks as if it was never written, so a flipped bit in the frame
+is mistaken for a torn write.
 """
 
 from __future__ import annotations
@@ -47,9 +48,10 @@ _MAGIC: Final = b"\xd7jfr"
 _END: Final = b"\xa5"
 """The last byte of a frame.
 
-A sector may contain just one byte of a frame: the first or last byte of the frame or of its header.
-If a flipped bit turned that byte into zero, the damage would look like a torn write. Each of these
-bytes therefore has at least two bits set, so that one flip can't make it zero.
+A sector boundary can isolate a single byte: the frame's first byte, its last byte, or the last byte
+of its header. If a flipped bit turned that byte into zero, its sector would seem unwritten, and the
+damage would look like a torn write. Each of these bytes therefore has at least two bits set, so
+that one flip can't make it zero.
 """
 CHAIN_BYTES: Final = 16
 HEAD_BYTES: Final = _FIELDS.size + _CHECK.size + len(_MAGIC)

@@ -6,7 +6,8 @@ through their queues.
 
 The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
 *grant*, a signed list of the tasks that it hands over, which the leader checks and acknowledges.
-The leader still has the arguments of every task, so the grant contains only task numbers.
+The helper sends only task numbers and no arguments, because the leader still has the arguments of
+every task.
 """
 
 from __future__ import annotations

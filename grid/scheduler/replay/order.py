@@ -1,14 +1,15 @@
 """Delivers results to a restarted script in the order in which the earlier run got them.
 
-A script that takes results as they finish may choose its next call by which result came first. If
-the script is restarted because its machine has died, it must see the same order in order to repeat
-its calls. The job's log therefore gives each such result a *turn*, which is its position in the
-order of delivery (`grid.replication.state.job_state`).
+A script that takes results as they finish may choose its next call depending on which result came
+first. If the script is restarted because its machine has died, it can repeat its calls only if it
+gets the results in the original order. The job's log therefore gives each such result a *turn*,
+which is its position in the order of delivery (`grid.replication.state.job_state`).
 
 - A result waits until every lower turn has been delivered or struck off (marked as not coming). The
   wait normally ends, because a deterministic script makes all the earlier calls again, and lost
   results are computed again.
-- A result without a turn is new. It waits until no recorded turn is left.
+- A result without a turn is new. It waits until every recorded turn has been delivered or struck
+  off.
 - The turns of tasks that the script cancels are struck off.
 - If the script makes different calls than before, some turns never arrive. The `Replayer` calls
   `give_up` when results are waiting but nothing is running or making progress. From then on,
@@ -82,7 +83,8 @@ class Order(Generic[T]):
     def cuts(self, stage: int, lo: int, hi: int) -> list[tuple[int, int, int]]:
         """Split [lo, hi) into parts with consecutive turns, which must be offered separately.
 
-        Each part is returned as (lo, hi, turn). The turn of new tasks is -1.
+        Each part is returned as (lo, hi, turn). For a part whose tasks have no recorded turn,
+        `turn` is -1.
         """
         places = self._places.get(stage)
         parts = []

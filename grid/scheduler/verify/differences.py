@@ -1,8 +1,9 @@
 """Looks for an honest explanation of why two results of a task differ, in a job with `--verify`.
 
 Honest machines may round floating-point numbers differently, or list the items of a set in another
-order. The job's leader must not quarantine a peer for such a difference, so in case of doubt this
-module calls a difference honest.
+order. The job's leader quarantines (temporarily bans) a peer that returns a wrong result, but must
+not do so for such a difference. In case of doubt, this module therefore treats a difference as
+honest.
 
 A result is a *segment*, which is a header followed by a pickle and its buffers. The bytes come from
 other peers and may be hostile. This module therefore never unpickles them. It only scans the
@@ -57,7 +58,8 @@ Atom = tuple[int, bytes]
 
 
 def explain(right: bytes, other: bytes) -> str:
-    """Return how an honest machine could have produced `other` instead of `right`.
+    """Return how an honest machine could have produced `other` instead of the correct result
+    `right`.
 
     The answer is a phrase for the user, or "" if no honest cause is found.
     """

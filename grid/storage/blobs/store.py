@@ -182,10 +182,11 @@ class BlobStore:
     ) -> BlobId:
         """Move the file at `path` into the store, and return the blob's name.
 
-        The file is renamed if that is safe. It is copied and then deleted if it is on another file
-        system, has other hard links, or if `guard` is true. Pass `guard` when an untrusted process
-        may still have the file open. Pass `shared` to promise that the other hard links will only
-        be read, which avoids the copy. `durable` and `owner` are as in `put`.
+        The file is renamed if that is safe. It is instead copied and then deleted in three cases:
+        it is on another file system, it has other hard links, or `guard` is true. Pass `guard` when
+        an untrusted process may still have the file open. Pass `shared` to promise that the other
+        hard links will only be read, so that they are no reason to copy the file. `durable` and
+        `owner` are as in `put`.
 
         Raises StoreFull, in which case the file stays at `path`. Raises ValueError if the file is
         not a regular file or changes during the call, and OSError if the disk fails.
@@ -367,8 +368,8 @@ class BlobStore:
         """Evict unpinned blobs until the disk has `wanted` free bytes, if possible. Return the
         number of free bytes.
 
-        The quota alone does not guarantee free space. It is a share of the space that was free when
-        the peer started, and other programs may have filled the disk since.
+        The quota alone does not guarantee free space. The quota is a share of the space that was
+        free when the peer started, and other programs may have filled the disk since.
         """
         free = self.disk.available_bytes(self.root)
         while free < wanted and self._room.free(wanted - free):
@@ -379,7 +380,8 @@ class BlobStore:
         """Raise the quota by `more_bytes`, or lower it if the number is negative.
 
         The `grid://` file system keeps its blobs in this store, but has a quota of its own. It
-        raises the store's quota by their size, so that they take no space away from other blobs.
+        raises the store's quota by the size of its blobs, so that they take no space away from
+        other blobs.
         """
         self._room.quota_bytes += more_bytes
 
@@ -404,7 +406,7 @@ class BlobStore:
     # ---- files ----
 
     def _publish(self, temp: Path, blob: BlobId, size: int) -> bool:
-        """Rename the complete file `temp` to the blob's path, and return whether it was used.
+        """Rename the complete file `temp` to the blob's path. Return True if it was renamed.
 
         The caller must have reserved the file's space. If the blob already has a verified file,
         that file stays and `temp` is deleted. This method never awaits, so no eviction can

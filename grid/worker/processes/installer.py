@@ -8,8 +8,8 @@ A job lists its packages in a lock, a requirements file with pinned versions and
   the user's settings, but it runs no code from the packages and can write only to the new
   environment and to uv's cache.
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
-  installed in a sandbox that has network access and a separate cache. The machine's owner must
-  allow this.
+  installed in a sandbox that has network access and a separate cache. Such builds happen only if
+  the machine's owner allows them.
 - Files are always copied from the cache, and never linked. The only symbolic links allowed in the
   finished environment are those that uv made when it created the empty environment.
 """
@@ -34,8 +34,8 @@ from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
-"""The maximum number of packages that may lack a wheel. uv reports only one such package per
-attempt, so each of them costs another attempt.
+"""The maximum number of packages without a wheel that one lock can contain. uv reports only one
+such package each time that it fails, so each of them costs one more run of uv.
 """
 _LINE: Final = re.compile(
     r"([a-z0-9][\w.-]*)(\[[\w.,-]+\])?(==[\w.+!]+| @ https?://[\w.:/%+~=?&#@-]+)"
