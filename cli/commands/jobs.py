@@ -21,8 +21,8 @@ from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
-"""The most warnings about unreadable data that are shown. More would push the jobs off the
-screen.
+"""The most warnings that `grid jobs` shows about stored data that this machine can't read. More
+warnings would push the list of jobs off the screen.
 """
 
 
@@ -78,9 +78,10 @@ def _show(job: Mapping[str, Any]) -> None:
         return str(names.get(str(peer)) or short(str(peer)))
 
     leader = job.get("leader")
-    # Several machines keep a copy of each job. If most of them are cut off, the job may continue in
-    # two places. Each continuation is called a branch, and "conflicts" lists the other branches. An
-    # epoch is a numbered term of a job's leadership.
+    # Several machines keep a copy of each job. If a network fault separates them, the job may
+    # continue in two places. Each continuation is called a branch, and "conflicts" lists the
+    # branches other than the one shown. An epoch is a numbered period during which one machine
+    # leads the job.
     split = bool(job.get("conflicts"))
     uncopied = int(job.get("uncopied_bytes") or 0)
     epoch = f" (epoch {job.get('epoch', 0)})" if split else ""

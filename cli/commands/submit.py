@@ -299,8 +299,8 @@ class Job:
     stdin: str | None
     detach: bool
     output: Path | None
-    # These messages are collected and printed later, because the job's id must come first on
-    # stderr.
+    # The notes are messages for the user. They are collected and printed later, because the job's
+    # id must come first on stderr.
     notes: list[str] = field(default_factory=list)
     option_names: Sequence[str] = ()
 
@@ -406,7 +406,8 @@ def _remaining(samples: Sequence[tuple[float, int]]) -> str:
 
 def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
     id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
-    # A peer of an earlier release does not send "can_close", so missing keys are skipped.
+    # "can_close" says whether this machine can be switched off. A peer of an earlier release does
+    # not send that key, so missing keys are skipped.
     if console.json:
         console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
         if warning:

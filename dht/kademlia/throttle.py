@@ -72,9 +72,10 @@ class Throttle:
         return self._newcomers.allows((key, has_token), now_s)
 
     def allows_stranger(self, address: Address, has_token: bool, now_s: float) -> bool:
-        """Count a request against the limits for its port, its host and all strangers.
+        """Count a request against three limits: `SOCKET`, `SOURCE` and `STRANGERS`.
 
-        A refused request is not charged to any bucket, so one port cannot drain the shared buckets.
+        A refused request counts against none of them. A sender that exceeds the limit for its own
+        port therefore cannot use up the two limits that it shares with other senders.
         """
         source = source_of(address[0]), has_token
         shares = ((self._sockets, address), (self._sources, source), (self._strangers, has_token))

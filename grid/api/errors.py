@@ -48,8 +48,8 @@ class UnpicklableResult(TaskError, TypeError):
 def report_unread(failed: int, name: str, error: object) -> None:
     """Report on stderr that a map failed and that the script never read its results.
 
-    `failed` is the number of failed tasks of the function `name`, or 0 if the map's input failed.
-    `error` is the first error.
+    `name` is the name of the mapped function, and `error` is the first error. `failed` is the
+    number of failed tasks, or 0 if the error came from iterating over the map's input.
     """
     what = f"{failed} tasks of {name}" if failed else f"the input of {name}"
     first = f"{type(error).__name__}: {error}".splitlines()[0]

@@ -43,8 +43,9 @@ MAPPED_BYTES_MIN: Final = 1 << 20
 RELOAD_S_MAX: Final = 0.0005
 """An object that loads within this time is simply loaded again for each task."""
 SHORT_TASK_S: Final = 0.025
-"""A task gets an object unchecked only if the previous task got the object less than this time ago.
-Results are reported every 50 ms, so longer tasks would not share a comparison anyway.
+"""A task gets an object unchecked only if fewer than this many seconds have passed since the
+previous task got it. Results leave the worker every 50 ms, with a comparison each time, so longer
+tasks would not share a comparison anyway.
 """
 
 _IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)})
@@ -86,11 +87,12 @@ class RefCache:
         self.checks_late = False
         """True while the running tasks may get objects unchecked."""
         self.overhead_s = 0.0
-        """The time spent on first loads and on comparisons, which doesn't grow with the number of
-        tasks.
+        """The time spent on the first two loads of each object, and on the comparisons made while
+        `checks_late` is true. Many short tasks share these costs.
 
-        The worker subtracts this from the measured time of its tasks, and resets it. Otherwise the
-        tasks would seem slow and be sent in small batches, each of which needs its own comparison.
+        The worker subtracts this value from the measured time of its tasks, and then resets the
+        value. Otherwise the tasks would seem slow and be sent in small batches, each of which needs
+        its own comparison.
         """
         self.is_warming_up = False
         """True during a load whose time will be added to `overhead_s`."""

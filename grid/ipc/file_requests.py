@@ -81,7 +81,10 @@ class Rename(_Request, frozen=True, tag=5):
 
 
 class Check(_Request, frozen=True, tag=6):
-    """Checks the file system. The answer is the object that `grid fsck --json` prints."""
+    """Checks the file system. The answer is the object that `grid fsck --json` prints.
+
+    The fields correspond to that command's options `--scrub` and `--accept-loss`.
+    """
 
     scrub: bool = False
     accept_loss: bool = False

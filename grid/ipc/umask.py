@@ -19,7 +19,7 @@ from typing import Final
 
 VARIABLE: Final = "GRID_UMASK"
 """The environment variable in which the umask is sent with a job. A variable is used so that the
-format of the job's signed description need not change. The job's processes don't see it.
+format of the job's signed description need not change. The job's processes don't see this variable.
 """
 USUAL: Final = 0o022
 """The umask that is assumed for a job that was submitted without one."""

@@ -53,7 +53,9 @@ CALLS = 2
 """The value of `Stage.kind` for a stage whose calls are submitted one by one."""
 
 SAVES = "saves"
-"""The text of the reply to `Resume` when the job has a log in which its checkpoints are saved."""
+"""The `Reply.text` with which the peer answers `Resume` if it can save the job's checkpoints. That
+requires the job to have a log.
+"""
 
 # These are the values of `Failed.kind` for a task that was ended before it could return or raise.
 DIED = "died"
@@ -159,8 +161,8 @@ class Setup(ToChild, tag=1, frozen=True):
     segments (see `segment_hints.py`), or "" on the first run.
     """
     code: str = ""
-    """The folder for this child's own copy of the job's files. It is empty if the child works
-    directly in the user's folders.
+    """The folder for this child's own copy of the job's files, or "" if the child works directly in
+    the user's folders.
     """
     base_snapshot: str = ""
     """The folder with the job's files as they were submitted, which the child copies to `code`. For
@@ -175,7 +177,7 @@ class Setup(ToChild, tag=1, frozen=True):
     """
     inherited: bytes = b""
     """The script's process-wide settings, such as its warning filters, encoded for workers to
-    apply. This is used only under plain `python job.py`.
+    apply. This is used only if the user ran the script directly, with `python job.py`.
     """
     logged: bool = True
     """True if the peer stores the text that tasks print. If it is false, the peer stores nothing,
@@ -190,14 +192,14 @@ class Setup(ToChild, tag=1, frozen=True):
     origin: str = ""
     """The hex id of the peer to which the job was submitted."""
     home: str = ""
-    """The folder in which this machine's peer keeps its state. It is empty for the temporary peer
-    that plain `python job.py` starts.
+    """The folder in which this machine's peer keeps its state. The value is "" for the temporary
+    peer that a script starts when it is run directly, with `python job.py`.
     """
     sandbox: SandboxInfo | None = None
     """The description of the child's sandbox, or None if the child is not in a sandbox."""
     loans_folder: str = ""
-    """The read-only folder in which the peer links blobs for a sandboxed child. It is empty if the
-    child reads the peer's blob store directly.
+    """The read-only folder in which the peer puts links to the blobs that a sandboxed child needs.
+    The value is "" if the child reads the peer's blob store directly.
     """
     verify: bool = False
     """True if results will be compared between machines, task by task (`--verify`)."""
@@ -371,8 +373,8 @@ class Released(ToChild, tag=13, frozen=True):
 
 
 class Broken(ToChild, tag=17, frozen=True):
-    """Notifies a script under plain `python job.py` that no task can run. `reason` is for the
-    user.
+    """Notifies a script that was started directly, with `python job.py`, that no task can run.
+    `reason` is for the user.
     """
 
     reason: str
@@ -613,8 +615,8 @@ class CountSlots(FromChild, tag=39, frozen=True):
 
 
 class Need(FromChild, tag=61, frozen=True):
-    """Declares that the job uses an optional protocol feature. The peer replies once the job may
-    use the feature.
+    """Declares that the job uses an optional protocol feature. The peer replies once the job is
+    allowed to use the feature.
     """
 
     id: int

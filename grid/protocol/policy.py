@@ -71,8 +71,7 @@ class Refusal(enum.Enum):
 
 
 def has_role(member: Certificate, spec: JobSpec | None) -> bool:
-    """Return whether a member has the role that permits running jobs, or has submitted this job
-    itself.
+    """Return whether a member has the role that permits running jobs, or is this job's submitter.
 
     `spec` is the job's signed description. If the job is unknown, `spec` is None and only the role
     counts.

@@ -71,8 +71,9 @@ class Twins:
         except codec.CodecError as error:
             raise RemoteError("garbled", str(error)) from error
         if displaced or signature == self._credentials.signature:
-            # The report alone is not trusted. Keep reconnecting: if the report is true, the next
-            # attempt is refused with a proof.
+            # The request's claim that this process is the younger twin is not trusted without a
+            # proof. Keep reconnecting: if the claim is true, the next attempt is refused with a
+            # proof.
             remote.wanted = True
             return b""
         self.found[self._credentials.identity.id] = address

@@ -222,9 +222,9 @@ class WorkerSupervisor:
         self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._runner.scheduler.failure(bundle.stage, message, data)
-        # The worker is already being killed, but it ran this task before the signal arrived. If a
-        # previous task also ran out of memory, that task's rerun has taken over the worker's slot.
-        # This task therefore goes back to the queue.
+        # The worker is already being killed, but it ran this task before the signal arrived. The
+        # worker's slot may have passed to the rerun of an earlier task that also ran out of memory.
+        # This task therefore goes back to the queue instead of being rerun at once.
         elif worker.retired:
             self._requeue(bundle, message.index, message.index + 1)
         else:

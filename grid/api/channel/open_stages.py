@@ -21,7 +21,9 @@ from grid.ipc import wire
 from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
-"""The most finished stages that are kept to report their unread errors when the script ends."""
+"""The most finished stages with unread results that are kept, so that their errors can be reported
+when the script ends.
+"""
 
 
 class Stage:

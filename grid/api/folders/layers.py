@@ -110,8 +110,9 @@ class LayerBuilder:
     def own(self) -> dict[str, int]:
         """The fingerprint of each file that the script itself has written, by name.
 
-        A script that resumes from a checkpoint sets this property. It has just restored its tasks'
-        files as well, and those must not count as its own writes.
+        This property is set when a script resumes from a checkpoint. Resuming rewrites both the
+        script's files and the files that its tasks returned. Without the saved value, the tasks'
+        files would count as the script's own writes.
         """
         return {name: number for name, number in self._own.items() if number}
 
@@ -134,7 +135,8 @@ class LayerBuilder:
             return self._capture()
 
     def _capture(self) -> Layers:
-        # The lock ensures that no file from a task's result is only partly written.
+        # This lock is also held while the files from a task's result are written to the folder, so
+        # the layer never includes such a file half-written.
         with self._copy.arrivals.lock:
             self._unsent = [*self._unsent, *self._take_layer()]
         if self._unsent:

@@ -66,7 +66,8 @@ def arrived(path: str) -> None:
 def empty(path: str) -> bool:
     """Truncate the file at `path` if it is a log that a connection may have open.
 
-    Return True if the file was truncated, in which case it must not be removed. Raises OSError.
+    Call this before removing a file. If it returns True, the truncation takes the place of the
+    removal, and the caller must leave the file there. Raises OSError.
     """
     if not (path.endswith(LOG) and os.access(path, os.W_OK) and _index_of(path)):
         return False

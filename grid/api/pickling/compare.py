@@ -100,8 +100,8 @@ def _load(
 ) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
     """Load the parts of `body` before and after the offset `split`.
 
-    Return each loaded part with the class states that its pickle contained. Return None if the body
-    is too large or can't be loaded.
+    Return each loaded part with its class states, which are the attributes that the pickle stores
+    for the classes in it. Return None if the body is too large or can't be loaded.
     """
     if len(body) > BYTES_MAX:
         return None
@@ -154,8 +154,8 @@ class _Canonical(_PurePickler):  # type: ignore[misc]
             super().memoize(obj)
 
     def reducer_override(self, obj: Any) -> Any:
-        """Write a set in sorted order, a class as its address and state, and a function as its
-        ordinary pickle.
+        """Write a set in sorted order, a class as its `id()` and its stored attributes, and a
+        function as its ordinary pickle.
         """
         kind = type(obj)
         if kind is set or kind is frozenset:

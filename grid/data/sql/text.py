@@ -27,7 +27,9 @@ _TOKEN = re.compile(
     | (?P<sign> << | >> | \S )"""
 )
 READERS = frozenset({"read_parquet", "read_csv", "read_csv_auto", "read_json", "read_json_auto"})
-"""The DuckDB functions that we accept around a path: `read_csv('a.csv')` means `'a.csv'`."""
+"""The DuckDB functions that a query may wrap around a path. For example, `read_csv('a.csv')` is
+treated as `'a.csv'`.
+"""
 _AFTER_FROM = frozenset(
     {"where", "group", "having", "order", "limit", "window", "qualify", "values"}
 )

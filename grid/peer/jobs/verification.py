@@ -102,8 +102,8 @@ class Verification:
         )
 
     def _chain_of(self, peer: PeerId) -> Chain:
-        """Return the original certificate chain of a peer, or () if it is unknown or not
-        connected.
+        """Return the certificate chain with which a peer first joined, or () if the chain is
+        unknown or the peer is not connected.
         """
         if peer == self.membership.identity.id:
             return self.origin(self.membership.chain) or self.membership.chain

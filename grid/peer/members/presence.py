@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 LOOK_S: Final = 1.0
 DHT_MISSES_S: Final = 15.0
-"""The time that the DHT may take to drop a machine that is gone. Until then, being listed in the
-DHT is no proof that a machine is back.
+"""The time that the DHT may take to drop a machine that is gone. For this long after a machine is
+reported as gone, its entry in the DHT is no proof that it is back.
 """
 GONE_SHOWN_S: Final = 3600.0
 """The time for which `grid status` lists a machine that is gone."""
@@ -60,7 +60,9 @@ class Presence:
         self._copies: dict[PeerId, tuple[str, float]] = {}
         self._reached: set[PeerId] = set()
         self._leaders: dict[JobId, PeerId | None] | None = None
-        """The leader of each known job at the last check, or None for a job that had ended."""
+        """The leader of each known job at the last check, or None for a job that had ended. The
+        attribute itself is None before the first check.
+        """
 
     def name(self, peer: PeerId) -> str:
         """Return a machine's name, or the start of its id if the name is unknown."""

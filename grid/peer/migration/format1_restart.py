@@ -55,9 +55,9 @@ upgrade.
 """
 OUTPUT: Final = ("stdout", "stderr", "stdout.missing", "stderr.missing")
 INCARNATION: Final = 2
-"""The incarnation of all new replicas. The values 0 and 1 are reserved for the message `Surveyed`,
-in which 0 means that a peer has no replica, and 1 means that the request named the wrong
-incarnation.
+"""The incarnation of all new replicas. It can't be 0 or 1, because those values have special
+meanings in `Surveyed`, the message in which a peer describes its replica. There, 0 means that the
+peer has no replica, and 1 means that the request named the wrong incarnation.
 """
 JOURNAL_FORMAT: Final = 2
 CHECKSUM_BYTES: Final = 16
@@ -145,7 +145,8 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
     # The note STARTABLE says that some machine has been able to start the job. Without the note,
-    # the first upgraded machine would mark the job as failed if that machine can't run it.
+    # the job would be marked as failed if the first machine to be upgraded happened to be unable to
+    # run it.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 

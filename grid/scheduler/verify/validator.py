@@ -46,8 +46,11 @@ another checker is asked. The time doubles with each unanswered request.
 DRAW_RESULTS: Final = 2048
 """Tiny tasks are cheaper to check in ranges, so one random draw may decide whether a whole range of
 consecutive results is checked. The range grows by one task for every `DRAW_RESULTS` results that
-the peer has returned in the stage. Longer ranges help a liar only slightly: by falsifying whole
-ranges, it gains 7 more undetected lies for every 2,048 results.
+the peer has returned in the stage.
+
+Longer ranges help a liar only slightly. With `--verify quorum:N`, one draw in eight leads to a
+check, so a liar passes seven draws on average. By falsifying whole ranges, it therefore gains seven
+undetected lies for every 2,048 results that it has returned.
 """
 VARYING_MIN: Final = 3
 """After honest machines have disagreed on this many tasks, the whole stage is assumed to vary."""
@@ -106,8 +109,8 @@ class Validator:
         self._me = me
         self._rng = rng
         self._explain = explain
-        # Other peers may still be connecting until this time. Before it, a dispute must not be
-        # decided on the grounds that there is no other peer to ask.
+        # Other peers may still be connecting until the time `_complete_s`. Before that time, a
+        # dispute must not be decided on the grounds that there is no other peer to ask.
         self._complete_s = now_s + PATIENCE_S
         self._escrows: defaultdict[int, defaultdict[PeerId, Escrow]] = defaultdict(
             lambda: defaultdict(Escrow)
@@ -133,9 +136,10 @@ class Validator:
         return self.trust.trusts(peer, stage, self.mode) and not self._disputes[peer]
 
     def room(self, peer: PeerId, stage: int, slots: int) -> int:
-        """Return how many new tasks of the stage a peer with `slots` slots may start.
+        """Return how many new tasks of the stage a peer may start, if it can run `slots` tasks at
+        once.
 
-        An untrusted peer gets only a few, because each of its tasks has to run twice.
+        An untrusted peer gets only a few tasks, because each of its tasks has to run twice.
         """
         if self._open_count >= BALLOTS_MAX:
             return 0

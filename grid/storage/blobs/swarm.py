@@ -54,8 +54,9 @@ OVERDUE_S = 1.0
 """The shortest time after which a request is overdue, so that an idle source may be asked for the
 same chunk.
 
-The same timeout applies to holders. At first they are asked only for rare chunks, which no partial
-source has. If no rare chunk has been requested for this long, they are asked for other chunks too.
+This time also limits how long holders are reserved for rare chunks, which are the chunks that no
+partial source has. If no rare chunk has been requested for this long, holders are asked for other
+chunks too.
 """
 OVERDUE_CHUNKS = 4
 """On slow links, a request is overdue after this multiple of the typical time per chunk, if that is
@@ -109,8 +110,8 @@ class Source:
         """The reason why the source was dropped from this download, or "" if it was not."""
         self.doubt = ""
         """The reason why the source is suspended, or "" if it is not. A source is suspended when
-        one of its chunks contradicts the current list of chunk hashes. It is not dropped, because
-        that list may turn out to be the false one.
+        one of its chunks contradicts the list of chunk hashes, which one holder supplied. The
+        source is not dropped, because the chunk may be right and the list wrong.
         """
 
     @property

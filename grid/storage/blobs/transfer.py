@@ -64,13 +64,15 @@ READ_S_PER_BYTE = 25e-6
 slower than 40 kB/s, or about half a minute per megabyte.
 """
 SCAN_S_PER_BYTE = 2e-8
-"""The time that is added to the timeout of a partial read for each byte of the whole blob.
+"""The time that `Transfer.read_part` adds to a read's timeout for each byte of the whole blob.
 
-The holder verifies the whole blob before it answers the first partial read. We assume that it does
-so at 50 MB/s or more.
+The holder verifies the whole blob before it answers the first such read. We assume that it does so
+at 50 MB/s or more.
 """
 PART_READS_MAX = 4
-"""The number of chunks that a partial download requests at once. Four keep a gigabit link busy."""
+"""The number of chunks that `Transfer.read_part` requests at once. Four keep a gigabit link
+busy.
+"""
 MORE_HOLDERS_ROUNDS_MAX = 3
 """The number of times that one download may search for further holders."""
 

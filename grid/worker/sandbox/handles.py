@@ -78,7 +78,9 @@ class Handles:
 
     @property
     def mapped_bytes(self) -> int:
-        """The estimated size of the files whose size is unknown, up to their last mapped byte."""
+        """The estimated total size of the mapped files whose real size is unknown. Each file is
+        assumed to end at its last mapped byte.
+        """
         return sum(end for inode, end in self._ends.items() if inode not in self._sizes)
 
     @property
@@ -115,8 +117,8 @@ class Handles:
 
     def _descriptor(self, pid: int, thread: int, number: int) -> None:
         self._check_time()
-        # `stat` is denied if the process runs a program that it may execute but not read. The
-        # descriptor is then inspected through a duplicate.
+        # `stat` is denied if the process runs a program whose file is executable but not readable.
+        # The descriptor is then inspected through a duplicate.
         with suppress(PermissionError):
             status = os.stat(f"/proc/{thread}/fd/{number}")
             if not _has_buffer(status) or (status.st_dev, status.st_ino) in self._seen:
