@@ -29,8 +29,9 @@ from dht.core.membership import (
 KEYS_MAX = 4_096
 """The most chains in the cache. Each takes about 200 B, because chains share their prefixes."""
 FORMER_MAX = 256
-"""The most chains of revoked or expired keys that are kept. Such a key may have signed the
-certificate of a member that is still valid, so the key's chain is kept in a separate cache.
+"""The maximum number of chains that are kept for revoked or expired keys. Such a key may have
+signed the certificate of a member that is still valid. Verifying that certificate needs the key's
+chain, so these chains are kept in a separate cache.
 """
 
 
@@ -110,7 +111,8 @@ class Trust:
             table.popitem(last=False)
 
     def _worth(self, chain: Chain) -> tuple[int, float, int]:
-        """Return a sort key for choosing between two chains for one key. The greater chain is kept.
+        """Return a sort key for choosing between two chains for one member. The chain with the
+        greater sort key is kept.
 
         Roles are compared first, because any inviter can sign a certificate with fewer roles for
         another member's key, and that certificate must not displace the real one.

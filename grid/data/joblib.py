@@ -188,10 +188,10 @@ class _Run:
         while True:
             # Wait until the queue has an entry, but leave the entry in the queue.
             self._done.put(self._done.get())
-            # `_launch` holds the lock while it adds futures that are already done to the queue, so
-            # taking the lock waits until all of them have been added. The queue is sorted by order
-            # of completion. A restarted script therefore takes the same future next as the first
-            # run did.
+            # A restarted script must handle the futures in the same order as its first run did, so
+            # the queue is sorted by order of completion. `_launch` can add several futures that are
+            # already done. It holds the lock meanwhile, so we take the lock to wait for all of them
+            # before we pick the earliest.
             with self._lock:
                 if self._closed:
                     return

@@ -41,7 +41,7 @@ T = TypeVar("T")
 ROUND_S: Final = 3.0
 """The pause after a round that made no new copies."""
 IDLE_S: Final = 600.0
-"""The interval between full rounds while nothing changes."""
+"""The interval at which a round runs all its steps even though nothing has changed."""
 GONE_S: Final = 10.0
 """The time for which a peer must be unreachable before its copies are replaced. The delay prevents
 a mere restart of the peer from causing data to move.
@@ -160,8 +160,8 @@ class Repair:
         that sent their lists.
 
         `before` holds the catalogue's entries from before the peers were asked. Only copies in
-        those entries can be recorded as lost, because a copy that was made later may not be in its
-        peer's list yet.
+        those entries can be recorded as lost. A copy that was made later might be missing from its
+        peer's list just because the list is older than the copy.
         """
         known: dict[PeerId, Status] = {}
         contents, now_s = self._replica.state.contents, trio.current_time()

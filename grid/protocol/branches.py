@@ -76,8 +76,9 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     """The index in `path(branch)` of the last confirmed branch, which is this branch or an
     ancestor.
 
-    A new branch withholds the job's output from users until it is confirmed. That happens when most
-    of the former voters have joined it, or after the job's `--alone-after` time.
+    A new branch withholds the job's output from users until the branch is confirmed. It is
+    confirmed when most of the former voters have joined it, or after the job's `--alone-after`
+    time.
     """
 
     def base(self, ancestor: bytes) -> tuple[int, int]:
@@ -255,9 +256,10 @@ def _parent_wins(parent: Standing, child: Branch) -> bool:
 def precedes(a: Branch, b: Branch) -> bool:
     """Return whether `a` wins over `b`, where neither branch is an ancestor of the other.
 
-    If only one of them has shown output to users since the two diverged, that one wins. Otherwise
-    the names at the point of divergence are compared, and the lower name wins. This favours the
-    branch that copied more of the common ancestor's log (see `_rank`).
+    If only one of the two histories has shown output to users since they diverged, that history
+    wins. Otherwise their paths from the root are compared, and the lower name wins at the first
+    position where they differ. This favours the branch that copied more of the common ancestor's
+    log (see `_rank`).
     """
     path_a, path_b = path(a), path(b)
     parted = next(

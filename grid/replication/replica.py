@@ -171,7 +171,9 @@ class Replica:
         """
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
-        """A peer that is to become a voter while this member leads, even if the group is full."""
+        """A peer that this member, while it leads, should make a voter even if the group is
+        full.
+        """
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect
@@ -494,9 +496,9 @@ class Replica:
     def uncommitted(self) -> tuple[bytes, ...]:
         """Return the payloads of the entries that are in the log but have not been applied yet.
 
-        A new branch inherits these entries. A new branch is provisional, and must be confirmed
-        separately before it may show output or end the job. The events `Confirmed` and `Ended` are
-        therefore left out.
+        If the job continues on a new branch (see `branch`), that branch inherits these entries. The
+        new branch must get its own confirmation before it is allowed to show output or end the job.
+        The events `Confirmed` and `Ended` are therefore left out.
         """
         raft_log = self.raft.log
         if raft_log.last_index <= self.applied_index:

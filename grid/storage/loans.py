@@ -122,10 +122,11 @@ class Loans:
             self._change(blob, loan.source, remove)
 
     def release(self, needed: Container[bytes]) -> list[bytes]:
-        """End the loans of blobs that the store has deleted.
+        """End the loans of blobs that the store has deleted, except those with extra links from
+        `Loans.name`.
 
-        Return the blobs that have extra links from `Loans.name` but are not in `needed`, so that
-        the caller can delete those blobs.
+        `needed` holds the blobs that the job still needs. Return the blobs that have extra links
+        but are not in `needed`, so that the caller can delete those blobs.
         """
         self._end_deleted(len(self._loans))
         return [blob for blob, loan in self._loans.items() if loan.names and blob not in needed]

@@ -40,7 +40,8 @@ from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 FINAL_CODES = ("expired", "used", "withdrawn")
 """The refusals that every member would repeat, so that trying another address is pointless.
 
-"unknown" is not among them, because another member may know the invite.
+The code "unknown", which means that a member has never heard of the invite, is not among them.
+Another member may know the invite.
 """
 
 

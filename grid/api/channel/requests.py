@@ -97,7 +97,9 @@ class Requests:
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
 
     def unlink(self, path: str) -> None:
-        """Remove a result's file. If the sandbox mounts it read-only, ask the peer to remove it."""
+        """Remove the file in which a task's result arrived. If this process's sandbox has mounted
+        the file read-only, ask the peer to remove it.
+        """
         try:
             os.unlink(path)
         except OSError as error:

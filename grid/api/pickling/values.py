@@ -50,7 +50,9 @@ _PICKLING_ERRORS = (
 
 
 class _State(threading.local):
-    """The names of the blobs that were noted while this thread pickled its current value."""
+    """The names of the blobs that were passed to `note_ref` while this thread pickled its current
+    value.
+    """
 
     def __init__(self) -> None:
         self.refs: list[str] = []

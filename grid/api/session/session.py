@@ -65,7 +65,7 @@ class Session:
     otherwise.
     """
     open_functions: Any = None
-    """The stages that accept further submitted calls (`grid.api.calls.OpenFunctions`)."""
+    """The stages to which `submit` can still add calls (`grid.api.calls.OpenFunctions`)."""
     loop: Any = None
     """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 
@@ -136,9 +136,12 @@ class Session:
     def wait(
         self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None
     ) -> bool:
-        """Block until `ready()` is true or `timeout_s` has passed, and return whether it is true.
+        """Block until `ready()` is true or `timeout_s` has passed, and return whether `ready()` is
+        true.
 
-        Use this to wait for the results of calls. Unlike `Reading.wait`, it is safe in a callback.
+        Use this to wait for the results of calls. Unlike `Reading.wait`, it is safe in a future's
+        callback. Waiting there blocks the callback thread, so this method lets futures complete
+        without that thread.
         """
         if self.callbacks.is_current:
             with self.callbacks.stalled():

@@ -24,7 +24,7 @@ from grid.api.folders.changes import Change, Key
 
 shown_live = False
 """True after `grid.connect`. In that mode `callers.py` shows a task's text as soon as it is
-printed, so the copy that arrives with the task's result is dropped.
+printed. The same text arrives again with the task's result, and this module drops that second copy.
 """
 _kept: dict[Key, list[Any]] = {}
 

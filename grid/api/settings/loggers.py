@@ -191,7 +191,9 @@ def _make_handler(
 
 
 def _emit_and_close(handler: logging.FileHandler, record: logging.LogRecord) -> None:
-    """Write the record and close the file, which may be replaced before the next task runs."""
+    """Write the record and close the log file. The file is not kept open, because another file may
+    take its place before the next task runs.
+    """
     type(handler).emit(handler, record)
     if handler.stream is not None:
         handler.stream.close()

@@ -150,8 +150,9 @@ class Process:
     def begin_elsewhere(self) -> None:
         """Record the baseline in a process whose workers inherit nothing, as under `grid.connect`.
 
-        The workers' defaults are unknown, so most settings are always sent. For the environment
-        variables, the baseline is the environment with which this process started.
+        The workers' defaults are unknown, so most settings are always sent. The environment
+        variables are an exception: they are compared with the environment with which this process
+        started.
         """
         self.begin()
         self._base |= dict.fromkeys(
@@ -227,7 +228,10 @@ class Process:
         return self._may_assign() and ATTRIBUTES.read() != seen.values["attributes"]
 
     def _may_assign(self) -> bool:
-        """Return False if the script assigns only attributes of local variables, such as `self`."""
+        """Return whether the script might assign an attribute of a module.
+
+        This is False if the script assigns only attributes of local variables, such as `self`.
+        """
         return self._assigns_imported or not self._names.isdisjoint(self._assigned)
 
     def add(self, name: str, setting: Setting) -> None:
@@ -271,9 +275,11 @@ class Process:
             self._changes = self._refresh().changes
 
     def adopt(self) -> None:
-        """Add the settings that imports have changed to the baseline, so that they aren't undone.
+        """Add the settings that imports have changed to the baseline, so that `restore` doesn't
+        undo those changes.
 
-        If the task's caller has sent its own value for a setting, that value still applies.
+        A setting is skipped if the task's caller has sent a value for it, or if the script had
+        changed it before this process started.
         """
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:

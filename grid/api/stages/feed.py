@@ -170,9 +170,9 @@ def _feed_chunk(
 def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
     """Return whether `chunk` can be pickled at once, as a segment of its own.
 
-    The chunk must hold only numbers. Sending it this way ends the current segment. A script that is
-    run again after a failure must reproduce the segments of its earlier run, so in such a run the
-    current segment must also be full.
+    The chunk must hold only numbers. Sending it this way ends the current segment early. A script
+    that is run again after a failure must reproduce the segments of its earlier run. In such a run,
+    this is therefore allowed only if the previous item completed a segment (`stage.full`).
     """
     return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
 

@@ -42,9 +42,9 @@ STALL_S = 0.1
 deadlock, because the input iterator may itself be waiting for that segment's results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
-"""The result types that the stage may keep in memory until their whole segment has been read. For
-any other type, the stage drops its reference when it yields the result, so that the result is freed
-as soon as the caller is done with it.
+"""The types of results that the stage is allowed to keep in memory until the caller has read all
+results that arrived with them. For any other type, the stage drops its reference when it yields the
+result, so that the result is freed as soon as the caller is done with it.
 """
 PAGE_BYTES = 512 << 10
 """The size at which a page of small segments is sent. It is well below `wire.INLINE_BYTES_MAX`, so
@@ -110,7 +110,9 @@ class MapStage(Stage):
         """
         self._return_exceptions = return_exceptions
         self._absorbing = False
-        """True once `absorb` was called. Results are then kept without flow control."""
+        """True once `absorb` was called. Each result is then reported to the peer as read when it
+        arrives, so that the peer keeps sending although the caller is not reading.
+        """
         self._discarding = False
         """True once `finish` was called for an unread map. Results are then dropped as they
         arrive.
@@ -165,8 +167,9 @@ class MapStage(Stage):
 
     @property
     def recorded(self) -> int:
-        """The number of tasks that must still be added to the current segment to match the earlier
-        run. It is 0 if there is no record of such a run.
+        """The number of tasks that must still be added to the current segment, so that it ends
+        where it ended in the script's earlier run. It is 0 if no further segment of such a run is
+        recorded.
         """
         with self._lock:
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
@@ -324,8 +327,8 @@ class MapStage(Stage):
 
     @property
     def unread(self) -> bool:
-        """True if more results will arrive, or if results have arrived that the caller may still
-        read.
+        """True if more results will arrive, or if unread results are waiting and the caller has not
+        closed the iterator.
         """
         return not self.over or (bool(self._ready) and not self._unwanted)
 

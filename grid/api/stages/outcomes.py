@@ -22,8 +22,9 @@ from grid.api.pickling import serialize
 from grid.ipc import wire
 
 MAPPED_FILES_MAX = 128
-"""The largest number of result files that are memory-mapped at a time. Each map holds a file
-descriptor, and a process may be limited to 256, so further results are read into memory.
+"""The largest number of result files that are memory-mapped at a time. Each mapping holds a file
+descriptor, and a process may be limited to 256 descriptors. Further result files are read into
+memory instead.
 """
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 

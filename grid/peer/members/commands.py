@@ -143,7 +143,8 @@ class MemberCommands:
         return answer | {"told": await self.sync.spread()}
 
     def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
-        """Withdraw the open invites with which the machines with these keys have joined.
+        """Withdraw each invite that is still open and that one of the machines in `keys` used to
+        join.
 
         A revoked machine could otherwise use such an invite again, and rejoin with a new key.
         """

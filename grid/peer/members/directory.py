@@ -103,8 +103,8 @@ class Directory:
         )
 
     def roles(self) -> dict[PeerId, str]:
-        """Return the role of each machine with a known certificate, named as in `grid invite
-        --role`.
+        """Return the role of each machine with a known certificate. The roles have the names that
+        `grid invite --role` accepts.
         """
         names = {int(roles): name for name, roles in ROLES.items()}
         return {

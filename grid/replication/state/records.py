@@ -298,8 +298,8 @@ class StageRecord:
         self.blobs: dict[int, tuple[Stored, ...]] = {}
         """The blobs that each completed task has stored, by task number."""
         self.lost: Results | None = None
-        """The tasks whose results were lost. They are recorded so that each gets its old turn when
-        it runs again.
+        """The tasks whose results were lost. They are recorded so that a task that runs again keeps
+        its original turn.
         """
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
@@ -311,7 +311,9 @@ class StageRecord:
 
     @property
     def queues(self) -> bool:
-        """True if the stage is unordered, which means that its results are assigned turns."""
+        """True if the stage's results are assigned turns. That is the case for an unordered stage
+        that the script itself opened, and not for one that a task opened.
+        """
         return self.parent is None and not self.ordered
 
     @property

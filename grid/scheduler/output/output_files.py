@@ -48,8 +48,8 @@ PACKED_BYTES_MAX = 1 << 20
 """A file that is larger than this gets a blob of its own."""
 PACKED_FILES_MAX = 2_000
 NAMED_FILES_MAX: Final = 10_000
-"""An outcome lists up to this many files directly. Peers that lack the `listing` feature can
-download only files that are listed directly.
+"""An outcome lists up to this many files directly. A longer list is stored in blobs, and only peers
+that support the protocol feature `listing` can download the files on such a list.
 """
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """The space that is reserved for an outcome's fields other than its list of files. The whole

@@ -69,10 +69,12 @@ class Granted(GrantTable):
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
     def sift(self, peer: PeerId, held: Held) -> tuple[Held, Held]:
-        """Split a heartbeat's claims into those that count and those that the helper must drop.
+        """Split a heartbeat's claims into those that a grant covers and those that the helper must
+        drop.
 
-        A claim without a grant is in neither group until `UNPROVEN_HEARTBEATS_MAX` is reached.
-        Raises RefusedError if a range is malformed.
+        A claim without a grant is in neither group until the helper has made such claims in
+        `UNPROVEN_HEARTBEATS_MAX` consecutive heartbeats. Raises RefusedError if a range is
+        malformed.
         """
         good: list[tuple[int, Ranges]] = []
         bad: list[tuple[int, Ranges]] = []

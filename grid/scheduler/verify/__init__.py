@@ -38,7 +38,7 @@ pass on their way to the scheduler. The other files are:
 - `validator.py` decides which results are checked and by which peer. Read it first.
 - `ruling.py` decides a task whose results differ.
 - `differences.py` looks for an honest explanation in the bytes of two results.
-- `escrow.py` holds a peer's results back until the checks of its neighbouring results have passed.
+- `escrow.py` holds a peer's results back until they can be released (step 3 above).
 - `trust.py` tracks how far each peer is trusted.
 - `owners.py` decides which machines count as one owner.
 - `assignment.py` hands out checks and new tasks.

@@ -118,7 +118,7 @@ class Loader:
         if len(items) > hi - lo:
             part = items[lo:hi]
             # A task may modify its argument, so a cached argument must not be used twice. Replacing
-            # it with a marker also frees its memory.
+            # the argument with a marker also lets its memory be freed after the task.
             if isinstance(items, list):
                 items[lo:hi] = [_USED] * (hi - lo)
             items = part

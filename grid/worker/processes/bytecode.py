@@ -21,6 +21,8 @@ import trio
 
 from grid.worker.processes.sandbox_spec import libraries
 
+# The program that compiles the files whose paths it reads from stdin. It compiles no more files
+# once the daemon that started it has exited.
 COMPILE: Final = """
 import compileall, os, sys
 peer = os.getppid()

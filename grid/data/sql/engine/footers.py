@@ -35,8 +35,10 @@ def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
 def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
     """Return whether the statistics show a single value for some floating-point column.
 
-    Such a column may still contain NaN, because statistics ignore NaN. Only the columns in `names`
-    (in lower case) are checked, or all columns if `names` is empty.
+    DataFusion doesn't read such a column, and repeats the single value instead. That loses any NaNs
+    in the column, because statistics ignore NaN.
+
+    Only the columns in `names` (in lower case) are checked, or all columns if `names` is empty.
     """
     return any(
         len({bound for each in _statistics(footer, index) for bound in (each.min, each.max)}) == 1

@@ -238,11 +238,12 @@ def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
 def _padded_constants(
     plan: Any, keys: set[str], padded: frozenset[str] = frozenset()
 ) -> Iterator[str]:
-    """Yield the columns that may be constant below an outer join and are used as keys above it.
+    """Yield the columns that may be constant before an outer join, and by which the join's output
+    is sorted, windowed or grouped.
 
-    The function walks down the logical `plan`. `keys` has the words in all sorts, windows and
-    groups above the current operator. `padded` is the subset of `keys` that an outer join can fill
-    with nulls on the way up from the current operator.
+    The function walks down the logical `plan`, from the final operator towards the tables. `keys`
+    has the words in all sorts, windows and groups above the current operator. `padded` is the
+    subset of `keys` that an outer join can fill with nulls on the way up from the current operator.
 
     A column may be constant if it is assigned a literal or compared with a literal. Even `<` and
     `>` count, because DataFusion knows each file's minimum and maximum, and may deduce that only
