@@ -3,7 +3,8 @@
 - The file is written under a temporary name and then renamed, so a reader sees either the old or
   the new content.
 - A damaged file is treated as empty.
-- Previously saved contacts are kept while there is room, because they may be down only temporarily.
+- Previously saved contacts are kept while there is room, because a contact that doesn't answer now
+  might come back.
 """
 
 from __future__ import annotations

@@ -25,8 +25,8 @@ class SharedReader(io.BufferedReader):
         self._sought: tuple[int, int] | None = None
         """The thread and position of the latest `seek`, or None once a `read` has followed it."""
         self._overtaken: dict[int, int] = {}
-        """The position of each thread whose `seek` was followed by another thread's `seek` before
-        its own `read`.
+        """The position that each overtaken thread asked for. A thread is overtaken if another
+        thread calls `seek` between the first thread's `seek` and `read`.
         """
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:

@@ -4,10 +4,10 @@ The catalogue is replicated on a few peers (machines), one of which is its leade
 daemon has a `CatalogueClient`, which finds that leader by asking all reachable peers for their
 status. This is called a survey.
 
-- A change goes to the leader. If the leader fails, the change is sent to the next leader with the
-  same id, so that it is not applied twice.
-- A query also goes to the leader. If too few replicas are reachable to elect one, the replica with
-  the most up-to-date log answers, and marks its answer as possibly stale.
+- A change goes to the leader. If the leader fails, the change is sent again, to the next leader.
+  Each change has an id that stays the same in every attempt, so the change is not applied twice.
+- A query also goes to the leader. If too few replicas are reachable to elect a leader, the replica
+  with the most up-to-date log answers, and marks its answer as possibly stale.
 - If no replica is reachable but some peer remembers that a catalogue exists, the request fails. The
   file system must not appear empty merely because its machines are switched off.
 """
@@ -154,7 +154,8 @@ class CatalogueClient:
     async def _search(self, patient: bool) -> bool:
         """Survey the peers to find the leader, or else a replica that can give stale answers.
 
-        While `patient` is set, keep waiting for an election if one is possible. Returns False if no
+        If `patient` is set and enough replicas are reachable to elect a leader, no replica is
+        chosen for stale answers, so that the caller waits for the election. Returns False if no
         peer has heard of a catalogue. Raises OSError if no replica is reachable and `patient` is
         not set.
         """
@@ -166,9 +167,9 @@ class CatalogueClient:
         if best := witnesses.best_leader(standings):
             self.leader = best.leader
         elif witnesses.best_leader(reported):
-            # A peer claims to lead, but too few other peers confirm the claim. That peer may have
-            # newer files than the other replicas, whose answers would omit those files. So wait
-            # until the replicas have a confirmed leader, which can merge the files.
+            # A peer claims to lead, but too few other peers confirm the claim. That peer might have
+            # files that the other replicas lack, and a stale answer from those replicas would omit
+            # them. So wait until there is a confirmed leader, which can merge the files.
             pass
         elif standings:
             if not patient or not any(

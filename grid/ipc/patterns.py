@@ -3,8 +3,8 @@
 The command line uses this module when it packs a job, and the job's processes use it to look up
 inputs. A job's inputs are listed in its manifest, a JSON list of [name, size, blob, offset, ...].
 `blob` is the hash of the stored file that holds the input's content. Names in the manifest must be
-relative and free of "..", so `manifest_name` encodes other paths. The path as the user wrote it is
-called the plain name.
+relative and free of "..", so `manifest_name` encodes paths that are absolute or contain "..". The
+path before encoding is called the plain name.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 PACK_BYTES = 1 << 20
-"""The size up to which small input files are combined into one stored file. A worker that reads one
-of them therefore downloads at most this much extra. Each larger input is stored by itself.
+"""The size up to which small input files are combined into one stored file. A worker that reads a
+small input therefore downloads at most this many bytes of other inputs with it. Each larger input
+is stored by itself.
 """
 STDLIB = "{stdlib}"
 """A placeholder at the start of a pattern for the folder of Python's standard library."""

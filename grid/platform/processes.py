@@ -23,7 +23,8 @@ _IONBF = 2
 def die_with_parent() -> None:
     """Ask the kernel to kill this process when its parent ends.
 
-    On systems other than Linux this does nothing, so another process must do the killing.
+    On systems other than Linux this does nothing, so the caller must arrange for another process to
+    kill this one.
     """
     _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 

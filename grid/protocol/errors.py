@@ -35,7 +35,7 @@ class FencedError(RefusedError):
 
 class NotLeadingError(PeerError):
     """This peer has stopped leading the job. An entry that it has proposed for the job's replicated
-    log may still be committed.
+    log might still be committed.
     """
 
     code = "not-leader"

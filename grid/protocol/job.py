@@ -75,9 +75,9 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     replicas: int = 5
     """The number of peers that store the job's log (the record of its calls, results and output).
 
-    The default is based on the worst measured rate at which peers leave. At that rate, a group of
-    five long-running peers has a 3 % chance of losing its majority within 24 hours. For three
-    random peers, the chance is 60 %.
+    The default is based on the highest measured rate at which peers leave a network. At that rate,
+    a group of five long-running peers has a 3 % chance of losing its majority within 24 hours. For
+    three random peers, the chance is 60 %.
     """
     strict: bool = False
     """True if the job must pause when most of the peers that store its log are unreachable.
@@ -85,8 +85,8 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """
     alone_after_s: float = 120.0
     """The time for which output is withheld when most of the peers that store the log are
-    unreachable. Those peers may be continuing the job and showing different output. The default
-    gives a laptop that wakes from sleep enough time to reconnect.
+    unreachable. The unreachable peers might be continuing the job and showing different output. The
+    default gives a laptop that wakes from sleep enough time to reconnect.
     """
     network: bool = False
     """True if the job may use the network."""
@@ -134,8 +134,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     are relative to `cwd`.
     """
     lay_out: bool = False
-    """True if a peer must download all input files before it runs its first task. Otherwise it
-    downloads a file when a task receives it.
+    """True if a peer must download all input files before it runs its first task. Otherwise a peer
+    that only runs tasks downloads a file when a task receives that file as an argument.
     """
     unsent: BlobRef | None = None
     """A JSON list of the files next to the script that were not sent, named as in the archive."""
@@ -148,14 +148,15 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
-        """Decode a spec that the first release, 19180a6, signed. Return None for any other data.
+        """Decode a spec that the first release (commit 19180a6) signed. Return None for any other
+        data.
 
-        That release had an unused text option in the position of `JobOptions.alone_after_s`.
-        Otherwise its fields are the same as the first fields of `JobSpec`. `codec.decode` calls
-        this method when normal decoding fails.
+        That release had an unused text option in the position of `JobOptions.alone_after_s`. Apart
+        from that, its spec consists of the first `FORMAT_1_FIELDS` fields of `JobSpec`.
+        `codec.decode` calls this method when normal decoding fails.
 
-        Peers of the next release, 871222d, cannot read such a spec. To keep them out of the job,
-        the returned spec lists the feature `FORMAT_1` in its `needs`.
+        Peers of the next release (commit 871222d) cannot read such a spec. To keep them out of the
+        job, the returned spec lists the feature `FORMAT_1` in its `needs`.
         """
         try:
             fields = codec.decode(payload, list[Any])
@@ -175,7 +176,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
 
 
 def is_format_1(payload: bytes) -> bool:
-    """Return whether the first release, 19180a6, wrote this spec."""
+    """Return whether the first release (commit 19180a6) wrote this spec."""
     return JobSpec.from_earlier_layout(payload) is not None
 
 
@@ -197,8 +198,8 @@ def job_id(payload: bytes) -> JobId:
 def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
     """Encode a spec and sign it with `identity`, which must be the submitter's."""
     assert spec.submitter == identity.public
-    # An empty last field is left out, so that a job without needs has the same bytes and the same
-    # id in every release.
+    # The last field, `needs`, is left out if it is empty. A job that needs no optional feature thus
+    # has the same bytes and the same id in every release.
     payload = codec.encode(spec if spec.needs else msgspec.structs.astuple(spec)[:-1])
     return SignedSpec(payload, identity.sign(SPEC_DOMAIN, payload), chain)
 

@@ -45,21 +45,23 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
 
 ENLIST_S: Final = 1.0
-"""The time that candidates have to join a new group. Slower peers can be added afterwards."""
+"""The time that the chosen peers are given to join a new group. Slower peers can be added
+afterwards.
+"""
 ENLIST_FIRST_S: Final = 3.0
 """The additional time that a new group waits if no candidate has joined within ENLIST_S."""
 ENLIST_LATE_S: Final = 5.0
-"""The time that a peer has to answer a request to join a running group."""
+"""The time that a peer is given to answer a request to join a running group."""
 CONNECT_S: Final = 1.0
 """The interval between checks that all members of a group are connected."""
 DISMISS_AGAIN_S: Final = 1.0
 """The minimum interval between dismissals of a removed member that keeps sending messages."""
 ENDORSE_S: Final = 1.0
-"""The time that a voter (a voting member of the group) has to endorse a new leader. To endorse a
-leader, the voter signs a statement that it accepts the leader.
+"""The time that a voter (a voting member of the group) is given to endorse a new leader. To endorse
+a leader, the voter signs a statement that it accepts the leader.
 """
 ENDORSE_AGAIN_S: Final = 0.1
-"""The delay before voters that refused to endorse a leader are asked again. They may simply not
+"""The delay before voters that refused to endorse a leader are asked again. They might simply not
 have heard of the election yet.
 """
 log = logging.getLogger(__name__)
@@ -186,9 +188,9 @@ class ReplicaClient:
     ) -> int | None:
         """Ask `peer` to create an empty replica. Return the replica's incarnation, or None.
 
-        The incarnation is the random number that identifies the replica in its group. `enlist` must
-        carry this peer's lineage, the chain of signatures which proves that this peer holds a
-        replica. This method adds a signature for `peer` to the chain before sending it.
+        The incarnation is the random number that identifies the replica in its group. The message
+        `enlist` must carry this peer's lineage, the chain of signatures which proves that this peer
+        holds a replica. This method adds a signature for `peer` to the chain before sending it.
         """
         lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
         answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)

@@ -10,9 +10,9 @@ Replacing lost members:
 - A member is lost when it has been silent for SILENT_S, or for LOST_S if it is also disconnected.
   The eligible peer with the longest uptime replaces it. A peer that is still running but has lost
   its replica may rejoin the group.
-- A lost voter may come back with its log intact. If no peer can replace that voter, the voter is
-  therefore kept, unless removing it lowers the number of votes needed for a majority. For example,
-  a group of four voters needs three votes, but a group of three needs only two.
+- A lost voter may come back with its log intact. It is therefore kept if no peer can replace it.
+  The exception is a voter whose removal lowers the number of votes needed for a majority. For
+  example, a group of four voters needs three votes, but a group of three needs only two.
 - A member whose peer has announced that it is leaving is removed at once. Unlike a silent peer, it
   can't be continuing the job on the other side of a network partition, so the group can safely
   shrink.
@@ -20,7 +20,7 @@ Replacing lost members:
 Meeting the job's requirements:
 
 - If no voter can run the job, the leader adds a peer that can (`Replica.recruit`), even when the
-  group is full. No voter is removed in exchange, because any of them may hold the only copy of a
+  group is full. No voter is removed in exchange, because any voter might hold the only copy of a
   result. The group returns to its normal size over time, because surplus members are not replaced
   when they are lost.
 - A running job may start to use a feature that older releases lack. Such a requirement is called a
@@ -77,14 +77,14 @@ BACKOFF_S: Final = 10.0
 """The time before a peer that refused or failed to join is asked again."""
 REPLACE_S: Final = 15.0
 """The time for which members that lack a feature stay in the group while the leader looks for
-replacements. The job's script waits meanwhile. The time is enough to try three peers that never
-answer.
+replacements. The job's script waits meanwhile. This is long enough to ask three peers in turn, even
+if each request times out.
 """
 RETRY_S: Final = RECOVERY_S + 2.0
 """During the first RETRY_S seconds of a search for a replacement, the leader asks peers again even
-if they have just refused. Such a refusal is often temporary. A peer accepts a new leader only after
-it has verified that leader's announcement, or after the previous leader has been silent for
-RECOVERY_S.
+if they have just refused. Such a refusal is often temporary, because a peer accepts a new leader
+only after it has verified that leader's announcement (its signed report of the job's state), or
+after the previous leader has been silent for RECOVERY_S.
 """
 FAREWELL_S: Final = 10.0
 """The longest time that the leader waits for members to store the job's outcome before it dissolves
@@ -132,8 +132,9 @@ class GroupRepair:
         while True:
             with trio.move_on_after(UPKEEP_S):
                 await self._replica.upkeep.park()
-            # The table of jobs' needs has a limited size. We look the job up in every round, which
-            # also keeps the job's entry from being evicted.
+            # The table `replica.needs` holds the needs of a limited number of jobs. We look this
+            # job up in every round, even if the result goes unused, because a lookup keeps the
+            # job's entry from being evicted.
             needs = self._replica.needs.of(self._replica.spec)
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)

@@ -47,9 +47,9 @@ def why_held(
     """Return why the output of a job is being held back, or "" if it is not.
 
     Several machines store a replica of the job's log. If most of them become unreachable, the rest
-    continue the job provisionally. The missing machines may be running the job too, with different
-    output, so the output is held back. `what` is the clause of the message that says what is
-    delayed.
+    continue the job. The unreachable machines might be running the job too, with different output,
+    so the remaining machines hold their output back for a while. `what` is the clause of the
+    message that says what is delayed.
     """
     provisional = lead.replica.job_state.provisional if lead.replica is not None else None
     if lead.replica is None or provisional is None:

@@ -125,13 +125,13 @@ class JobData:
         requesting task, or None for the driver. The download is then tried once more.
         """
         self.loans: Loans | None = None
-        """The hard links through which a sandboxed job reads blobs. It is None if the job has no
+        """The hard links through which a sandboxed job reads blobs. This is None if the job has no
         sandbox and reads the store's files directly.
         """
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
-        """A callback that receives the blobs that the script has freed, each with the tasks that
-        stored it. It returns the blobs that may be deleted.
+        """A callback that receives the blobs that the script has freed with `grid.discard`, each
+        with the tasks that stored it. It returns the blobs that may be deleted.
         """
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
@@ -176,8 +176,8 @@ class JobData:
         return path
 
     async def lend(self, path: Path) -> Path:
-        """Return a path at which the job's processes can read a file from `JobData.path`. Raises
-        OSError.
+        """Take a path that `JobData.path` returned, and return a path at which the job's processes
+        can read the same file. Raises OSError.
         """
         return path if self.loans is None else await self.loans.lend(path)
 
@@ -189,8 +189,8 @@ class JobData:
         """Store a blob for the job, and return its name.
 
         If `path` is empty, `data` is stored. Otherwise the file at `path` is moved into the store,
-        and it must already be in a folder that only the peer can access. Raises BlobLostError if
-        the store is full, and OSError if the disk fails.
+        and that file must already be in a folder that only the peer can access. Raises
+        BlobLostError if the store is full, and OSError if the disk fails.
         """
         try:
             if path:
@@ -365,8 +365,8 @@ class JobData:
     def release(self, needed: Container[bytes]) -> None:
         """Unpin all of the job's blobs that are not in `needed`.
 
-        This is called after the job has made a checkpoint, which makes most earlier blobs
-        unnecessary.
+        This is called after the job has saved a checkpoint, the state from which its script resumes
+        after a failure. A checkpoint makes most earlier blobs unnecessary.
         """
         self.store.trim(self.owner, needed)
         self.delete(self.loans.release(needed) if self.loans is not None else ())

@@ -24,8 +24,8 @@ from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
-"""The variable name that stands for the object of a built-in method. If the task's function is
-`results.append`, this is the list `results`. The text appears in error messages.
+"""The variable name that stands for the object to which a built-in method is bound. If the task's
+function is `results.append`, that object is the list `results`. The name appears in error messages.
 """
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the calling code doesn't name
@@ -66,8 +66,8 @@ def uses_of(function: Any) -> Uses:
     pending, seen = [function], {0}
 
     def add(names: tuple[str, ...], get: Callable[[], Any]) -> None:
-        """Record a variable under `names`. If it holds one of the user's classes or objects, record
-        that object's attributes instead.
+        """Record under `names` the variable whose value `get` returns. If the value is one of the
+        user's classes or an instance of one, record the value's attributes instead.
         """
         pending.append(value := get())
         if (

@@ -1,8 +1,9 @@
 """Reads the content of a `grid.File`, which may be stored on other machines.
 
 The content is a sequence of extents. An extent is a byte range of a blob, which is a file that the
-grid stores under the hash of its content, or a byte range of an input file. Scripts and tasks get
-the bytes from the peer, the grid's daemon on this machine, in one of two ways:
+grid stores under the hash of its content, or a byte range of an input file (a file that was
+submitted with the job). Scripts and tasks get the bytes from the peer, the grid's daemon on this
+machine, in one of two ways:
 
 - `ExtentReader` reads them as a stream. A blob that is on this machine is read in place. From any
   other blob, only the ranges that are read are fetched, and the peer doesn't keep them.
@@ -51,8 +52,8 @@ class Extent(NamedTuple):
     offset: int
     length: int
     holders: tuple[str, ...] = ()
-    """The hex ids of peers that held the blob. They are listed only if the job has no record of
-    where the blob is.
+    """The hex ids of peers that held the blob, or `IN_CATALOGUE`. Peers are listed only if the job
+    has no record of where the blob is.
     """
 
 
@@ -217,8 +218,8 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     os.makedirs(os.path.dirname(path), exist_ok=True)
     temporary = current().requests.spool_path()
     if len(blobs) == 1:
-        # Ask the peer every time, because that lets it detect whether a task has modified the
-        # blob's file.
+        # Fetch the blob even if `path` already exists. The request lets the peer detect whether a
+        # task has modified the blob's file.
         source = _fetch(extents[0])
         if not (os.path.exists(path) and os.path.samefile(path, source)):
             _link(source, temporary)

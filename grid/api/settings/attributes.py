@@ -1,12 +1,14 @@
 """Makes tasks see what the script assigns to attributes of installed modules.
 
 An example is `Image.MAX_IMAGE_PIXELS = 0`. A worker imports such a module with its defaults, so the
-script's values are sent with each function, as one of the settings in `process.py`.
+script's values are sent with each function, together with the other process-wide settings that
+`process.py` lists.
 
-`modules.py` does the same for the job's own modules, by comparing each module with its state after
-the import. That approach fails for installed modules, for two reasons. They change their own
-attributes all the time (`mimetypes.inited`), and such changes must not reach other processes. Their
-options also often belong to nested objects (`torch.backends.cudnn.benchmark`).
+`modules.py` handles assignments to the user's own modules. It finds them by comparing each module
+with its state just after it was imported. That approach fails for installed modules, for two
+reasons. They change their own attributes all the time (`mimetypes.inited`), and such changes must
+not reach other processes. Their options also often belong to nested objects
+(`torch.backends.cudnn.benchmark`).
 
 This module therefore parses the script to find the targets of all its attribute assignments and
 `setattr` calls. Only those attributes are read, and their values at run time are sent.
@@ -129,9 +131,9 @@ def _loaded(dotted: str) -> Any:
 def _module_of(name: str, value: Any) -> Path | None:
     """Return the module name and attribute prefix by which a worker can find `value`, or None.
 
-    `value` is the object in the script's variable `name`. It can be found if it is an installed or
-    built-in module. It can also be found if the module that defines its class, or a parent package,
-    exposes it under the same name.
+    `value` is the object in the script's variable `name`. A worker can find `value` if it is an
+    installed or built-in module. A worker can also find it if it is the attribute `name` of the
+    module that defines its class, or of a parent package of that module.
     """
     if isinstance(value, types.ModuleType):
         # `sys` is excluded because `standard.py` covers its settings.
@@ -180,6 +182,10 @@ def _read() -> dict[Path, Any]:
 
 
 def _pack(value: dict[Path, Any], _base: Any) -> list[tuple[Path, Any]]:
+    """Return the attributes whose values can be pickled, and warn about the others.
+
+    `can_send` completes the warning by appending "can't be sent" and the error.
+    """
     return [
         (path, part)
         for path, part in value.items()

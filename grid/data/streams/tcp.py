@@ -3,8 +3,8 @@
 The connection must outlive any single task, so this source runs in the script's own process.
 
 A socket can't be rewound. If the connection breaks or the script's machine fails, lines are lost if
-they were sent but not yet saved in a checkpoint. The source warns on stderr whenever that may have
-happened.
+they were sent but not yet saved in a checkpoint (the saved state from which a restarted script
+resumes). The source warns on stderr whenever that may have happened.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class Socket:
     """A context manager whose value is a function that reads the next batch of lines from a TCP
     server.
 
-    Other sources have several partitions, and a read position that is saved in checkpoints. This
-    source has only partition 0, and its position is simply True once it has connected. A restarted
-    script can thus tell that it is reconnecting.
+    Other stream sources have several partitions (separate sequences of records), and a read
+    position that is saved in checkpoints. This source has only partition 0, and its position is
+    simply True once it has connected. A restarted script can thus tell that it is reconnecting.
     """
 
     def __init__(self, url: str, follow: bool) -> None:

@@ -7,8 +7,9 @@ waiting.
 
 Each poll names the byte offsets that the follower has reached. If the job moves to another leader,
 the new leader can therefore continue at the same place. A poll also includes hashes of the output
-shown so far. They let the answering peer detect that this output came from another branch, which is
-a separate history of the job that arose while the network was split.
+shown so far. While the network is split, each side can continue the job with its own history,
+called a branch. The hashes let the answering peer detect whether the output shown came from a
+branch other than its own.
 
 Timeouts apply only to polls and never to sending an event, because cancelling a send would close
 the connection to the command.
@@ -69,9 +70,10 @@ class Follower:
         A position of -1 means that the command doesn't want that stream. `names` formats machines'
         names for the user.
 
-        A command that resumes following also passes `by` and `shown`. Each leader numbers prints
-        from 0, so `by` identifies the leader and epoch (term of leadership) to which the position
-        `prints` refers. `shown` has the hashes of the output before the starting positions.
+        A command that resumes following also passes `by` and `shown`. Each leader numbers the
+        tasks' prints from 0, so the position `prints` is valid only for one leader and epoch (term
+        of leadership). `by` names that leader and epoch. `shown` has the hashes of the output
+        before the starting positions.
         """
         self._call = call
         self._queries = queries

@@ -100,7 +100,8 @@ def identity_of(home: Home) -> Identity:
 
 
 def take_new_identity(home: Home, *, invited: bool) -> None:
-    """Give the home a new key, which makes it a different member. No peer may be running in it.
+    """Give the home a new key, which makes it a different member. The caller must ensure that no
+    peer is running in the home.
 
     A machine whose disk was copied from another machine needs this, because the original keeps the
     old identity. If `invited` is true, the old membership is deleted, since the machine is about to
@@ -108,7 +109,7 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     is raised if the old key is not allowed to admit members.
 
     The replicas of jobs' logs in this home belong to the old identity, so they are moved to the
-    folder `aside/`.
+    folder `aside/`, which preserves data that the peer can't use.
     """
     old, fresh = identity_of(home), Identity.generate()
     if not invited and (saved := load(home, old)) is not None:
@@ -146,7 +147,9 @@ def load(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
 
 
 def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | None:
-    """Return the same result as `load`, but don't check the membership or write any file."""
+    """Return the same result as `load`, but don't write any file or check whether the membership
+    has been revoked or has expired.
+    """
     try:
         grid_id, chain, known = codec.decode(
             home.membership.read_bytes(), tuple[bytes, Chain, tuple[Address, ...]]
@@ -232,7 +235,7 @@ def forget_grid(home: Home) -> None:
 def forget_if_out(home: Home) -> None:
     """If the home has lost its membership, reset it with a new key so that it can join again.
 
-    No peer may be running in the home.
+    The caller must ensure that no peer is running in the home.
     """
     try:
         load(home, identity_of(home))
@@ -249,8 +252,8 @@ def forget_if_out(home: Home) -> None:
 def role_despite(home: Home, invite_text: str) -> str:
     """Return this machine's current role if the invite would be ignored, and "" otherwise.
 
-    An invite is ignored if the machine is already a member of that grid. If the machine joined with
-    this very invite, the result is "" too.
+    An invite is ignored if the machine is already a member of the invite's grid. As an exception,
+    the result is "" if this is the invite with which the machine joined.
     """
     invite, identity = _invite(invite_text), identity_of(home)
     saved = load(home, identity)

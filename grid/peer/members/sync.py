@@ -5,7 +5,7 @@ sends the digest (a hash) of its roster when a connection opens, and whenever th
 receiver whose digest differs then pulls the statements that it lacks: it sends the names (hashes)
 of the statements that it has, and gets the missing statements in batches, called pages.
 
-Each peer is pulled from in a separate task, so a slow or hostile peer can't delay the pulls from
+A separate trio task pulls from each peer, so a slow or hostile peer can't delay the pulls from
 other peers. A statement that this peer signs is written to disk before other peers are notified of
 it.
 """
@@ -41,7 +41,7 @@ busy verifying signatures.
 """
 RETRY_S: Final = 2.0
 REFUSED_MAX: Final = 8_192
-"""A pull stops after this many of the other peer's statements have been rejected."""
+"""A pull stops once this peer has rejected this many of the other peer's statements."""
 NAMES_MAX: Final = 56_000
 """The number of statement names in one request, which is as many as fit into a message."""
 CATCH_UP_S: Final = 1.0
@@ -86,7 +86,8 @@ class RosterSync:
         names.
 
         If `vouched` is true, statements are accepted even if their signer's membership has expired.
-        Errors are logged and not raised.
+        A pull sets it if the sending peer is allowed to invite members. Errors are logged and not
+        raised.
         """
         before, names = self.roster.digest, []
         try:
@@ -159,7 +160,7 @@ class RosterSync:
         self._heard.unpark_all()
 
     async def catch_up(self) -> None:
-        """Pull from the peers with which this peer has a lasting connection, in case they have
+        """Pull from the peers with which this peer keeps a permanent connection, in case they have
         statements that they haven't announced yet.
         """
         with trio.move_on_after(CATCH_UP_S):

@@ -6,11 +6,12 @@ The first leader is the peer that submitted the job, and its key is in the job's
 
 Any later leader was elected by the job's replicas, the peers that store its log. Such a leader's
 announcements include a leader proof, which holds the signatures of a majority of those replicas.
-The receiver must already know at least one signer as a replica. Alternatively, the leader can prove
-that it is a replica by sending its lineage, a chain of signatures that leads back to the spec.
+The receiver must already know at least one signer as a replica. A receiver that doesn't yet know
+the leader as a replica can learn this from the leader's lineage, a chain of signatures that leads
+back to the spec. The leader then counts as a known replica.
 
-Signatures cannot show that the listed replicas are the current ones. To check that,
-`grid.peer.jobs.leader_check` asks the replicas that this peer knows.
+Signatures cannot show that the replicas listed in a leader proof are still the job's replicas. To
+check that, `grid.peer.jobs.leader_check` asks the replicas that this peer knows.
 """
 
 from __future__ import annotations

@@ -11,7 +11,8 @@ for this machine's workers, and other peers (the *helpers*) take some of them fr
   outcome for each task.
 - All methods are synchronous. A result is put on the channel to the script before the method that
   received it returns, unless other results must be delivered first.
-- Arguments that exceed the limit on memory are kept on disk.
+- Once the arguments held in memory reach `limits.ARGUMENT_MEMORY_BYTES_MAX`, further pages are kept
+  on disk.
 - If the leader dies, its successor runs the script again and answers the calls from the *record*,
   which is the job's log as earlier leaders left it. This is called a *replay*.
 """
@@ -90,11 +91,11 @@ class StageOwner(Protocol):
     """The process that opened a stage and receives its results. It is the script or a task."""
 
     def number(self, index: int) -> int:
-        """Return the number by which the process itself knows the stage."""
+        """Return the process's own number for the stage that the dispatcher calls `index`."""
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
-        """Take the outcome of tasks [lo, hi). A replay may hold it back to keep the recorded
-        order.
+        """Take the outcome of tasks [lo, hi). A replay can hold the outcome back, so that outcomes
+        are delivered in the order in which they were recorded.
         """
 
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
@@ -103,10 +104,15 @@ class StageOwner(Protocol):
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the process which arguments of two segments are equal. Return False if it can't."""
+        """Ask the process which tasks have equal arguments in the segments `old` and `new`.
+
+        The answer arrives later. Return False if the process can't be asked.
+        """
 
     def relax(self) -> None:
-        """Let a throttled process send pages again, if enough tasks have been settled."""
+        """If the process was asked to pause, let it send pages again once enough of its tasks have
+        been settled.
+        """
 
     def owes(self, index: int) -> bool:
         """Return True if results of the stage are still waiting for delivery."""
@@ -136,7 +142,9 @@ class HelperHooks:
     in_transit: Callable[[], list[TaskRange]] = list
     """Returns the tasks that were sent to a helper which has not yet confirmed receiving them."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
-    """Called with the large blobs that a stage's next tasks will read, before these are queued."""
+    """Called before a stage's next tasks are queued, with the large blobs (stored files) that those
+    tasks will read.
+    """
     redeclared: Callable[[int], None] = lambda stage: None
     """Called during a replay when more tasks of a stage have been declared."""
     retired: Callable[[], None] = lambda: None
@@ -222,7 +230,8 @@ class Dispatcher:
     def made_by(self, index: int) -> int:
         """Return the number by which the script knows stage `index`, or -1 if the stage is unknown.
 
-        If a task opened the stage, the result is the number of the ancestor that the script opened.
+        If a task opened the stage, the script doesn't know that stage. The result is then the
+        number of the stage that the script opened and from whose tasks stage `index` descends.
         """
         while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
             index = parent[0]
@@ -438,8 +447,9 @@ class Dispatcher:
     def compare(
         self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the stage's owner which arguments of two segments are equal. Return False if it
-        can't.
+        """Ask the stage's owner which tasks have equal arguments in the segments `old` and `new`.
+
+        The answer arrives later. Return False if the owner can't be asked.
         """
         return self._owners[stage.index].compare(number, stage.index, first, count, old, new)
 

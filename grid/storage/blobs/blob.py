@@ -26,8 +26,8 @@ BLOB_BYTES_MAX = 1 << 40
 blob of this size (a terabyte) takes 32 MB.
 """
 SMALL_BYTES_MAX = 64 << 10
-"""The size up to which a blob may be kept in memory, or share a file with other blobs. A job's
-script sends task arguments in pieces of about this size.
+"""The size up to which a blob may be kept in memory, or stored in one file together with other
+blobs. A job's script sends task arguments in pieces of about this size.
 """
 HASH_LIST_SUFFIX = b"#"
 """A suffix for the blob id in a read request. It asks for the list of the blob's chunk hashes, 32

@@ -40,8 +40,9 @@ END_S_MAX = 2.0
 KILL_S_MAX = 30.0
 """The time limit between an order to kill a child and the report of its exit.
 
-A job can suspend its zygote to block such orders, so the whole sandbox is killed after this time.
-The limit is long because the kernel takes seconds to free a large process.
+A job's code could suspend the zygote, which would then not carry out the order. If the report is
+late, the job's whole sandbox is therefore killed. The limit is long because the kernel takes
+seconds to free a large process.
 """
 STDERR_BYTES_MAX = 1 << 20
 """The most bytes that are read from a zygote's stderr to find out why it failed."""
@@ -187,10 +188,11 @@ class ForkServer:
         memory_bytes_max: int,
         on_exit: Callable[[int | None], None],
     ) -> tuple[int, int]:
-        """Fork a child, and return its number for `kill` and its process id.
+        """Fork a child, and return (child number, process id). `kill` takes the child number.
 
-        The child gets copies of `fds`, which the caller must still close. When it exits, `on_exit`
-        is called once with its status, or with None if that is unknown. Raises WorkerStartError.
+        The child gets copies of `fds`, which the caller must still close. When the child exits,
+        `on_exit` is called once with its status, or with None if that is unknown. Raises
+        WorkerStartError.
         """
         self._last += 1
         number = self._last
@@ -261,7 +263,8 @@ class ForkServer:
         if not self._closed:
             self._closed = True
             if self.sandbox_spec is not None and self._process.poll() is None:
-                # Kill the sandbox's process 1. bubblewrap then exits after all processes inside.
+                # Kill the sandbox's process 1. bubblewrap then exits once all processes inside the
+                # sandbox have exited.
                 for init in processes.children(self.pid):
                     with contextlib.suppress(OSError):
                         os.kill(init, signal.SIGKILL)

@@ -95,8 +95,9 @@ class WorkerPool:
         """Start a job's fork server, and return the object that starts the job's processes.
 
         `setup` is the first message to each worker. Without an `environment`, the job has only the
-        standard library. `memory_bytes_max` is the default limit of each worker. `sandbox_spec`
-        describes the sandbox, and `spare` is a fork server that is already running in it.
+        standard library. `memory_bytes_max` is the default memory limit of each worker.
+        `sandbox_spec` describes the sandbox, and `spare` is a fork server that is already running
+        in that sandbox.
 
         Raises WorkerStartError if the fork server can't start.
         """
@@ -182,8 +183,8 @@ class WorkerPool:
     async def _recount(self, child: Child) -> None:
         """Measure a worker exactly, and kill it if it is still over its limit.
 
-        The quick measurement counts a page once for each subprocess that shares it. This slow one
-        counts it only once.
+        The quick measurement in `_watch_memory` counts a page of memory once for each of the
+        worker's processes that shares it. This slow measurement counts the page only once.
         """
 
         # Measure twice, because a new subprocess appears for a moment to use all of its parent's
@@ -260,8 +261,8 @@ class JobProcesses:
                     try:
                         await self._closing.wait()
                     finally:
-                        # Set this before the nursery closes. Until it is set, `_on_exit` may start
-                        # a task in the nursery.
+                        # Set `_closing` before the nursery closes. Otherwise `_on_exit` could try
+                        # to start a trio task in the closed nursery.
                         self._closing.set()
                     self._nursery.cancel_scope.cancel()
         finally:
