@@ -37,12 +37,12 @@ SOCKET_BUFFER_BYTES = 1 << 20
 busy.
 """
 RECEIVED_AT_ONCE_MAX = 32
-"""The most datagrams that are read in one turn of the event loop. Batching matters during a flood,
-because a turn of the loop costs more than dropping a datagram.
+"""The maximum number of datagrams that are read in one turn of the event loop. Batching matters
+during a flood, because a turn of the loop costs more than dropping a datagram.
 """
 LISTEN_BACKLOG = 256
 PORT_TRIES_MAX = 64
-"""The most attempts to find a port number that is free for both TCP and UDP."""
+"""The maximum number of attempts to find a port number that is free for both TCP and UDP."""
 
 
 class DatagramSocket(Protocol):

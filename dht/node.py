@@ -44,8 +44,8 @@ from dht.supervision import Overseer
 __all__ = ["Contact", "Node", "Unanswered"]
 
 PUBLISHED_MAX = 500
-"""The most records that one node publishes. Other peers limit the number of records that they store
-for each publisher, and this number is just below their limit.
+"""The maximum number of records that one node publishes. Other peers limit the number of records
+that they store for each publisher, and this number is just below their limit.
 """
 REPUBLISH_S_MIN = 30.0
 REPUBLISH_TICK_S = 5.0
@@ -59,7 +59,9 @@ OTHER_PLACE_S = 1.0
 for the peers at the other place. Those peers may be stalling on purpose.
 """
 WIDER_MAX = 64
-"""The most contacts in the second, wider search that `locate` makes if the first finds nothing."""
+"""The maximum number of contacts in the second, wider search that `locate` makes if the first finds
+nothing.
+"""
 GOODBYES_MAX = 64
 GOODBYE_S_MAX = 0.5
 """The time limit for notifying contacts at shutdown."""

@@ -21,8 +21,8 @@ from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
-"""The most warnings that `grid jobs` shows about stored data that this machine can't read. More
-warnings would push the list of jobs off the screen.
+"""The maximum number of warnings that `grid jobs` shows about stored data that this machine can't
+read. More warnings would push the list of jobs off the screen.
 """
 
 

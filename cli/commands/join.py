@@ -587,7 +587,7 @@ def _leaf(error: BaseException) -> BaseException:
     if isinstance(error, OSError) and error.errno in numbers and error.filename is None:
         what = {
             errno.EADDRINUSE: "the port is taken",
-            errno.EACCES: "this user may not use the port",
+            errno.EACCES: "this user is not allowed to use the port",
         }
         message = what.get(error.errno, "the address to listen on does not belong to this machine")
         return ControlError(

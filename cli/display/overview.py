@@ -44,7 +44,7 @@ JOBS_LEAST = 4
 """The number of jobs for which room is reserved, however many machines there are."""
 NEWS_MOST = 4
 UPDATES_MOST = 3
-"""The most machines for which the overview explains why they should be updated."""
+"""The maximum number of machines for which the overview explains why they should be updated."""
 LIVE_STATES = ("running", "pending")
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24

@@ -23,7 +23,9 @@ READY_TIMEOUT_S = 60.0
 loaded machine can take much longer.
 """
 LINE_BYTES_MAX = 64 << 10
-"""The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
+"""The maximum number of bytes that are read for the first line. A "ready" event is smaller than 3
+KiB.
+"""
 
 
 def start_peer(

@@ -45,8 +45,8 @@ CHECKSUM_DOMAIN = b"grid/invite/1"
 CHECKSUM_BYTES = 4
 DIGEST_BYTES = 16
 ADDRESSES_MAX = 4
-"""The most addresses in an invite. An invite lists several because some may be unreachable, but
-only a few, so that its text stays easy to paste.
+"""The maximum number of addresses in an invite. An invite lists several because some may be
+unreachable, but only a few, so that its text stays easy to paste.
 """
 ADDRESS_CHARS_MAX = 270
 """Enough characters for a DNS name (253, by RFC 1035) and a port."""
@@ -55,7 +55,7 @@ INVITE_CHARS_MAX = 4_096
 characters.
 """
 USES_MAX = 256
-"""The most machines that can join with one invite.
+"""The maximum number of machines that can join with one invite.
 
 This limit cannot be raised while any peer might still run the release of commit 871222d. Peers
 exchange their signed admissions and revocations of members in batches. If one admission contains a

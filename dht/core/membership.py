@@ -34,7 +34,7 @@ from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 
 CERTIFICATE_DOMAIN = "grid/certificate/1"
 CHAIN_LENGTH_MAX = 32
-"""The most certificates in a chain. A chain of 32 takes 5 KB, and 2.5 ms to verify."""
+"""The maximum number of certificates in a chain. A chain of 32 takes 5 KB, and 2.5 ms to verify."""
 CERTIFICATE_LIFETIME_S = 365 * 86_400
 """The default lifetime of a certificate."""
 CHAINS_CACHED_MAX = 1_024
@@ -171,7 +171,7 @@ def check_roles(given: int, held: Role, owner: bytes, key: bytes, issuer_owner: 
     if held & Role.ADMIN:
         return
     if given & ~int(held):
-        raise MembershipError("the signer may not give roles that it does not hold")
+        raise MembershipError("the signer can't give roles that it does not hold")
     if owner not in (peer_id(key), issuer_owner):
         raise MembershipError("the owner must be the new machine or the signer's owner")
 

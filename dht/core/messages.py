@@ -19,7 +19,7 @@ HOST_CHARS_MAX = 64
 IPv6 address with a zone, has 60 characters.
 """
 CERTIFICATES_MAX = 6
-"""The most certificates in one datagram. Each takes 163 bytes."""
+"""The maximum number of certificates in one datagram. Each takes 163 bytes."""
 CONTACTS_MAX = 32
 RECORDS_MAX = 16
 

@@ -8,7 +8,7 @@ from collections.abc import Hashable
 from functools import lru_cache
 
 BUCKETS_MAX = 4_096
-"""The most buckets in one `Buckets` object. Each takes about 200 bytes.
+"""The maximum number of buckets in one `Buckets` object. Each takes about 200 bytes.
 
 Beyond this number, the least recently used bucket is forgotten, and its sender starts again with a
 full bucket. Callers therefore also need an overall limit that covers all senders together.

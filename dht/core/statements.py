@@ -27,7 +27,9 @@ CLAIM_DOMAIN = "grid/claim/1"
 INVITE_USE_DOMAIN = "grid/invite-use/1"
 NAME_CHARS_MAX = 64
 KEYS_MAX = 4_096
-"""The most entries in each list of a revocation. It keeps a revocation below 400 KB."""
+"""The maximum number of entries in each list of a revocation. It keeps a revocation below 400
+KB.
+"""
 
 
 class Claim(Struct, frozen=True):

@@ -27,7 +27,9 @@ from dht.core.membership import (
 )
 
 KEYS_MAX = 4_096
-"""The most chains in the cache. Each takes about 200 B, because chains share their prefixes."""
+"""The maximum number of chains in the cache. Each takes about 200 B, because chains share their
+prefixes.
+"""
 FORMER_MAX = 256
 """The maximum number of chains that are kept for revoked or expired keys. Such a key may have
 signed the certificate of a member that is still valid. Verifying that certificate needs the key's

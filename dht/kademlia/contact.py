@@ -18,7 +18,7 @@ from dht.core.identity import PeerId, peer_id
 from dht.network import Address
 
 PEERS_REMEMBERED_MAX = 4_096
-"""The most peers whose state is kept. Each takes about 300 bytes."""
+"""The maximum number of peers whose state is kept. Each takes about 300 bytes."""
 RTT_GAIN = 0.25
 """The weight of a new sample in the moving average `PeerState.beyond_usual_s`."""
 USUAL_RTT_S = 0.05

@@ -38,20 +38,22 @@ SLOW_S_MIN = 0.15
 CRAWL_S_MAX = 8.0
 """The time limit of a lookup. When it is reached, the lookup returns its results so far."""
 ASKED_MAX = 160
-"""The most contacts asked in one lookup. A normal lookup among 10,000 peers asks about 30."""
+"""The maximum number of contacts asked in one lookup. A normal lookup among 10,000 peers asks about
+30.
+"""
 FALSE_LEADS_MAX = 5
 """Once this many of the contacts that one peer reported are slow or have failed, the other contacts
 that this peer reported are asked last.
 """
 PAGES_MAX = 64
-"""The most pages (datagrams of records) that are read from one peer. This is enough to read all
-records under a key, even if each page has only one record.
+"""The maximum number of pages (datagrams of records) that are read from one peer. This is enough to
+read all records under a key, even if each page has only one record.
 """
 
 CENSUS_ALPHA = 16
 """The number of members that a `Census` contacts concurrently."""
 MEMBERS_MAX = 20_000
-"""The most members that a `Census` contacts. Each thousand takes a few seconds."""
+"""The maximum number of members that a `Census` contacts. Each thousand takes a few seconds."""
 
 Ask = Callable[[Contact, KademliaNode], Awaitable[list[Contact]]]
 

@@ -64,9 +64,13 @@ Two would be too few: with 10% packet loss, a live contact would be removed abou
 thousand pings.
 """
 INTRODUCTIONS_MAX = 2
-"""The most times that one call resends our certificates to a peer that has forgotten them."""
+"""The maximum number of times that one call resends our certificates to a peer that has forgotten
+them.
+"""
 SUSPECTS_MAX = 256
-"""The most contacts in the queue for a ping that checks whether they are still alive."""
+"""The maximum number of contacts in the queue for a ping that checks whether they are still
+alive.
+"""
 NAMED_MAX = 256
 """The size limit of the queue of contacts that other peers have reported to us, and that we have
 yet to ping.
@@ -80,7 +84,7 @@ have yet to verify with a ping.
 """
 PAGE_OVERHEAD_BYTES = 16
 VALUE_CONTACTS_MAX = 8
-"""The most contacts on the first page of an answer to a request for records."""
+"""The maximum number of contacts on the first page of an answer to a request for records."""
 INFO_BYTES_MAX = 1_024
 """The size limit of a peer's description of itself, which must fit into one datagram."""
 

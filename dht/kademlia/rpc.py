@@ -64,18 +64,18 @@ LATE_S = 0.1
 already be in the socket's buffer, so the wait is repeated once.
 """
 RETRIES_MAX = 2
-"""The most times that one request is repeated because the receiver demands a new address token. A
-well-behaved peer never demands more repetitions.
+"""The maximum number of times that one request is repeated because the receiver demands a new
+address token. A well-behaved peer never demands more repetitions.
 """
 REQUESTS_MAX = 512
-"""The most outgoing requests in flight. Further callers wait."""
+"""The maximum number of outgoing requests in flight. Further callers wait."""
 GIVEN_UP_MAX = 256
-"""The most failed requests that are remembered, so that a late answer still gives a round-trip
-sample.
+"""The maximum number of failed requests that are remembered, so that a late answer still gives a
+round-trip sample.
 """
 SEEN_MAX = 8_192
-"""The most message ids that are remembered to detect replayed requests. Only recent ids are needed,
-because a request that is older than two minutes is rejected for its expired token.
+"""The maximum number of message ids that are remembered to detect replayed requests. Only recent
+ids are needed, because a request that is older than two minutes is rejected for its expired token.
 """
 
 

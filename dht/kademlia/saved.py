@@ -25,8 +25,8 @@ from dht.kademlia.contact import Contact
 log = logging.getLogger(__name__)
 
 SAVED_MAX = 64
-"""The most contacts in the file. To find its grid, a restarted peer needs just one contact that is
-still at its saved address.
+"""The maximum number of contacts in the file. To find its grid, a restarted peer needs just one
+contact that is still at its saved address.
 """
 FILE_BYTES_MAX = 64 << 10
 

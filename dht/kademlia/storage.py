@@ -23,18 +23,22 @@ from dht.core.membership import Chain
 from dht.core.records import Record, RecordError, Validator, antipode, supersedes
 
 KEYS_MAX = 4_096
-"""The most keys in the store. It suffices for a few hundred jobs and the invites of a thousand
-peers.
+"""The maximum number of keys in the store. It suffices for a few hundred jobs and the invites of a
+thousand peers.
 """
 RECORDS_PER_KEY_MAX = 64
-"""The most records under one key, over all issuers and kinds. Normal use needs fewer."""
+"""The maximum number of records under one key, over all issuers and kinds. Normal use needs
+fewer.
+"""
 BYTES_MAX = 8 << 20
 """The limit on the total size of all records."""
 ISSUER_RECORDS_MAX = 512
-"""The most records from one issuer."""
+"""The maximum number of records from one issuer."""
 ISSUER_BYTES_MAX = BYTES_MAX // 16
 ISSUER_KINDS_PER_KEY_MAX = 8
-"""The most records from one issuer under one key, so that no issuer can crowd out the others."""
+"""The maximum number of records from one issuer under one key, so that no issuer can crowd out the
+others.
+"""
 
 
 @dataclass

@@ -43,7 +43,8 @@ SMALL_GRID = 20
 """A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""
 TICK_S = 0.5
 NAMED_PER_TICK = 8
-"""The most newly reported contacts that are pinged in one tick (every `TICK_S` seconds).
+"""The maximum number of newly reported contacts that are pinged in one tick (every `TICK_S`
+seconds).
 
 A contact that another peer reports enters the routing table only after the contact has answered a
 ping. At 16 pings a second, the table fills within a minute.
@@ -56,7 +57,7 @@ contact is found dead.
 PINGS_AT_ONCE_MAX = 32
 BOOTSTRAPS_AT_ONCE_MAX = 16
 KEYS_PER_ROUND = 64
-"""The most keys that one round of `Upkeep.replicate` examines."""
+"""The maximum number of keys that one round of `Upkeep.replicate` examines."""
 STORES_PER_ROUND = 64
 """A round of `Upkeep.replicate` stops after sending this many copies, which limits the rate to
 about 13 copies a second.

@@ -40,12 +40,12 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 OPEN_STAGES_MAX = 64
-"""The most stages that may be open for submitted calls at once. Beyond this number, the least
-recently used stage is closed.
+"""The maximum number of stages that may be open for submitted calls at once. Beyond this number,
+the least recently used stage is closed.
 """
 FRESH_CALLABLES_MAX = 4
-"""The most stages that are opened for callables with the same code. Further callables with that
-code are sent as arguments to `_apply`.
+"""The maximum number of stages that are opened for callables with the same code. Further callables
+with that code are sent as arguments to `_apply`.
 """
 
 

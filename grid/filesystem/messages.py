@@ -25,8 +25,8 @@ from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId, blob_id
 
 BLOBS_MAX: Final = 2_000
-"""The most blobs that one message or event may list. Together with the ids of the peers that hold
-them, they take less than half a megabyte.
+"""The maximum number of blobs that one message or event may list. Together with the ids of the
+peers that hold them, they take less than half a megabyte.
 """
 VOTERS: Final = 5
 """The number of voting replicas of the catalogue. With five voters, the catalogue survives the loss

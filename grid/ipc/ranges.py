@@ -18,7 +18,7 @@ Range: TypeAlias = tuple[int, int]
 """A pair (lo, hi) that stands for the integers i with lo <= i < hi."""
 
 COMPACT_RANGES_MAX = 1 << 20
-"""The most ranges in an encoded set. Only a faulty or hostile peer would send more."""
+"""The maximum number of ranges in an encoded set. Only a faulty or hostile peer would send more."""
 INDEX_MAX = 1 << 62
 """The upper limit for the integers in a decoded set, which ensures that they fit into 64 bits."""
 

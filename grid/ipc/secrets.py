@@ -19,8 +19,8 @@ from pathlib import Path
 
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
-"""The most secrets on one machine. The limit exists because all secrets' names are sent with each
-of the peer's requests for tasks.
+"""The maximum number of secrets on one machine. The limit exists because all secrets' names are
+sent with each of the peer's requests for tasks.
 """
 
 

@@ -29,10 +29,12 @@ from grid.platform import memory
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOCKS_MAX = 64
-"""The most blocks in use at once. Each takes a file descriptor in this process and in the peer."""
+"""The maximum number of blocks in use at once. Each takes a file descriptor in this process and in
+the peer.
+"""
 SPARES_MAX = 4
-"""The most unused blocks that are kept for reuse. A script that waits for its results needs only
-one or two.
+"""The maximum number of unused blocks that are kept for reuse. A script that waits for its results
+needs only one or two.
 """
 SPARE_S = 5.0
 """The time after which an unused block is freed."""

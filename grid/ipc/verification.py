@@ -26,8 +26,8 @@ TRUSTED_SHARE: Final = 0.125
 peer starts to lie, an average of 7 wrong results are accepted before one is checked.
 """
 BATCH_TASKS_MAX: Final = 512
-"""The most results in one segment. A peer signs a list of the results' hashes, and this limit keeps
-that list within 8 KiB.
+"""The maximum number of results in one segment. A peer signs a list of the results' hashes, and
+this limit keeps that list within 8 KiB.
 """
 PLAIN_BYTES_MAX: Final = 4 << 10
 """The largest result that may share a segment with other results."""

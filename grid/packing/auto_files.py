@@ -34,15 +34,19 @@ from grid.ipc import patterns
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
 
 FILES_MAX = 20_000
-"""The most files that are sent automatically. More would take seconds to unpack on each machine."""
+"""The maximum number of files that are sent automatically. More would take seconds to unpack on
+each machine.
+"""
 LOOKED_AT_MAX = 200_000
-"""The most files that are examined below one folder. Examining this many takes a second or two."""
+"""The maximum number of files that are examined below one folder. Examining this many takes a
+second or two.
+"""
 SHOWN_MAX = 5
-"""The most paths that one message to the user lists."""
+"""The maximum number of paths that one message to the user lists."""
 SMALL_BYTES = 1_000_000
 """Messages omit the size of a single file that is smaller than this."""
 WORDS_MAX = 20_000
-"""The most words of a shell command or text file that are checked for being paths."""
+"""The maximum number of words of a shell command or text file that are checked for being paths."""
 SETTINGS = (".cfg", ".conf", ".ini", ".json", ".toml", ".yaml", ".yml")
 """The suffixes of configuration files, in which any word may be a file name. In other text files, a
 word counts only if it contains a dot or a slash.

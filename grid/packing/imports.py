@@ -36,12 +36,12 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import last_name
 
 FILES_MAX = 20_000
-"""The most files in a local package. A folder with more files is probably a data folder that
-happens to have the name of an imported module.
+"""The maximum number of files in a local package. A folder with more files is probably a data
+folder that happens to have the name of an imported module.
 """
 FOLLOWED_MAX = 300
-"""The most Python files in each local package that are analysed even if no import statement names
-them. Such files might be imported dynamically, for example as plugins.
+"""The maximum number of Python files in each local package that are analysed even if no import
+statement names them. Such files might be imported dynamically, for example as plugins.
 """
 MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL

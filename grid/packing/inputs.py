@@ -29,7 +29,7 @@ from grid.ipc.patterns import PACK_BYTES
 from grid.packing.archive import refuse_key
 
 PACK_FILES_MAX = 1000
-"""The most files in one pack. Extracting this many takes about 80 ms."""
+"""The maximum number of files in one pack. Extracting this many takes about 80 ms."""
 COPY_BYTES = 1 << 20
 FILES_MAX = 1 << 21
 NOTES_MAX = 5

@@ -35,7 +35,9 @@ UNKNOWN, ROOTED = "\0", "\1"
 ANYWHERE = UNKNOWN * 2
 """A marker for any number of folders, like "**" in a glob pattern."""
 VALUES_MAX = 64
-"""The most values that are tracked for one expression. Beyond that, its value counts as unknown."""
+"""The maximum number of values that are tracked for one expression. Beyond that, its value counts
+as unknown.
+"""
 DEPTH_MAX = 40
 """The deepest nesting of expressions that is evaluated. Deeper parts, which occur in generated
 code, count as unknown.

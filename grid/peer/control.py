@@ -46,7 +46,9 @@ from grid.platform.sockets import peer_uid
 CLIENTS_MAX = 64
 """The number of clients that are served at once. Each may hold one frame in the peer's memory."""
 REQUESTS_PER_CLIENT_MAX = 16
-"""The most unanswered requests that one client is allowed. Our own commands need only one."""
+"""The maximum number of unanswered requests that one client is allowed. Our own commands need only
+one.
+"""
 DISMISS_TIMEOUT_S = 1.0
 """The time that a rejected client is given to read why it was rejected. Our own clients take
 microseconds.
@@ -148,7 +150,7 @@ class _Client:
                     if body or self._open_requests >= REQUESTS_PER_CLIENT_MAX:
                         raise frames.FrameError(
                             f"a client may have at most {REQUESTS_PER_CLIENT_MAX} open requests, "
-                            "and a request may not have a body"
+                            "and a request must not have a body"
                         )
                     self._open_requests += 1
                     nursery.start_soon(self._run, Call(self, request), nursery.cancel_scope)

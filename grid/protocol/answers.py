@@ -31,8 +31,8 @@ A limit is needed because one long name would widen a whole printed table.
 Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 VALUES_MAX: Final = 1_000_000
-"""The most JSON values in one answer, which is enough for a job with 100,000 stages. A limit is
-needed because three bytes of JSON may take eighty bytes of memory once they are parsed.
+"""The maximum number of JSON values in one answer, which is enough for a job with 100,000 stages. A
+limit is needed because three bytes of JSON may take eighty bytes of memory once they are parsed.
 """
 DEPTH_MAX: Final = 8
 """The deepest nesting of lists and objects in an answer."""

@@ -42,10 +42,12 @@ from grid.protocol.errors import RefusedError
 
 ENDORSEMENT_DOMAIN: Final = "grid/epoch/1"
 VOTERS_MAX: Final = 32
-"""The most voters that one Raft group may have. The Raft implementation has the same limit."""
+"""The maximum number of voters that one Raft group may have. The Raft implementation has the same
+limit.
+"""
 DEPTH_MAX: Final = 16
-"""The most ancestors that a branch may have. A job gains an ancestor each time that it loses the
-majority of its voters.
+"""The maximum number of ancestors that a branch may have. A job gains an ancestor each time that it
+loses the majority of its voters.
 """
 END_MAX: Final = (1 << 32) - 1
 """The largest Raft term or log index that fits into a branch's name."""

@@ -34,8 +34,8 @@ FORMAT_1: Final = "format-1"
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
-    NEEDS: "take part in jobs that use later features",
-    FORMAT_1: "run jobs left by the first release",
+    NEEDS: "take part in jobs that need newer features",
+    FORMAT_1: "run jobs that release 19180a6 started",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in
 messages.
@@ -44,7 +44,7 @@ messages.
 SUPPORTED: Final = tuple(ABILITIES)
 
 NEEDS_MAX: Final = 64
-"""The most features that one job may need. This is far more than exist."""
+"""The maximum number of features that one job may need. This is far more than exist."""
 Names: TypeAlias = Annotated[
     tuple[Annotated[str, msgspec.Meta(max_length=64)], ...], msgspec.Meta(max_length=NEEDS_MAX)
 ]

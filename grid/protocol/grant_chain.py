@@ -39,8 +39,8 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 
 LINKS_MAX: Final = 128
-"""The most grants in one chain. Verifying that many takes 10 ms. A helper passes on about half of a
-range at a time, so few chains have more than ten grants.
+"""The maximum number of grants in one chain. Verifying that many takes 10 ms. A helper passes on
+about half of a range at a time, so few chains have more than ten grants.
 """
 CHAIN_BYTES_MAX: Final = 128 << 10
 """The largest total size of a chain's grants. A chain must fit into one message together with the

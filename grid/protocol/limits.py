@@ -28,9 +28,9 @@ LEASE_S: Final = 3.0
 even if it is still connected.
 """
 CLAIMANTS_MAX: Final = 32
-"""The most helpers for which the heartbeat interval stays at `HEARTBEAT_S`. With more helpers, the
-interval is doubled as often as needed to keep the leader's load from growing. Leases grow in
-proportion to the interval, but a broken connection is still noticed at once.
+"""The maximum number of helpers for which the heartbeat interval stays at `HEARTBEAT_S`. With more
+helpers, the interval is doubled as often as needed to keep the leader's load from growing. Leases
+grow in proportion to the interval, but a broken connection is still noticed at once.
 """
 LEASE_HEARTBEATS: Final = 6
 """The length of a lease as a number of heartbeat intervals. It is used if the interval differs from
@@ -103,26 +103,28 @@ RETRIES_LOST_MAX: Final = 3
 because it is most likely the cause of the crashes.
 """
 TASKS_MAX: Final = 1 << 40
-"""The most tasks in one stage. No job can reach this, and it is far below msgpack's largest
-integer.
+"""The maximum number of tasks in one stage. No job can reach this, and it is far below msgpack's
+largest integer.
 """
 STAGES_MAX: Final = 1_000_000
-"""The most stages of a job between two checkpoints, including those that tasks create. Each takes
-about 1 KiB of the leader's memory.
+"""The maximum number of stages of a job between two checkpoints, including those that tasks create.
+Each takes about 1 KiB of the leader's memory.
 """
 LOOPS_MAX: Final = 256
-"""The most loops (calls of `grid.resume`) of one script for which checkpoints are saved. The limit
-exists because the last checkpoint of each loop stays in the job's log.
+"""The maximum number of loops (calls of `grid.resume`) of one script for which checkpoints are
+saved. The limit exists because the last checkpoint of each loop stays in the job's log.
 """
 CHECKPOINT_BLOBS_MAX: Final = 12_000
-"""The most blobs that one checkpoint may refer to, since the list must fit into one log entry."""
+"""The maximum number of blobs that one checkpoint may refer to, since the list must fit into one
+log entry.
+"""
 WORKERS_BLOCKED_MAX: Final = 256
-"""The most workers on one peer that are allowed to wait at the same time for grid calls that their
-tasks have made. The limit is needed because each waiting worker is a process.
+"""The maximum number of workers on one peer that are allowed to wait at the same time for grid
+calls that their tasks have made. The limit is needed because each waiting worker is a process.
 """
 GRAIN_TASKS_MAX: Final = 1 << 17
-"""The most tasks that a worker gets at once, however short they are. This limits the number of
-tasks that run again when a worker dies.
+"""The maximum number of tasks that a worker gets at once, however short they are. This limits the
+number of tasks that run again when a worker dies.
 """
 BUNDLES_AHEAD: Final = 2
 """The number of batches of short tasks that a worker holds at once, so that it never waits for
@@ -148,8 +150,8 @@ ARGUMENT_MEMORY_BYTES_MAX: Final = 64 << 20
 disk.
 """
 SHARED_BYTES_MAX: Final = 1 << 30
-"""The most shared memory in which a script may pass arguments to the workers on its machine.
-Further arguments are written to disk.
+"""The maximum amount of shared memory in which a script may pass arguments to the workers on its
+machine. Further arguments are written to disk.
 """
 SHARED_SHARE: Final = 0.125
 """The largest fraction of the machine's available memory that this shared memory may take. It is
@@ -174,7 +176,7 @@ FUNCTION_BYTES_MAX: Final = 64 << 20
 OUTPUT_FILE_BYTES_MAX: Final = 2 << 30
 """The largest total size of a job's output files. Exceeding it is reported as an error."""
 OUTPUT_FILES_MAX: Final = 1_000_000
-"""The most output files of a job."""
+"""The maximum number of output files of a job."""
 OUTPUT_NAME_CHARS_MAX: Final = 256_000_000
 """The largest total length of the paths of a job's output files. The leader, and the command that
 fetches the files, hold all paths in memory.
@@ -198,27 +200,27 @@ and only its size is reported.
 # ---- tables ----
 
 JOBS_KNOWN_MAX: Final = 512
-"""The most jobs that a peer remembers from announcements. Ended jobs are forgotten first, and then
-those that have been silent longest.
+"""The maximum number of jobs that a peer remembers from announcements. Ended jobs are forgotten
+first, and then those that have been silent longest.
 """
 NEIGHBOURS: Final = 8
 """The number of peers to which a peer forwards announcements. A random graph of this degree is
 almost certainly connected.
 """
 WAITING_THIEVES_MAX: Final = 32
-"""The most idle thieves that a victim notifies when it has tasks again. Any further thieves must
-keep asking.
+"""The maximum number of idle thieves that a victim notifies when it has tasks again. Any further
+thieves must keep asking.
 """
 SEEKING_MAX: Final = 4_096
-"""The most idle thieves that a leader keeps track of."""
+"""The maximum number of idle thieves that a leader keeps track of."""
 HINTS_MAX: Final = 4
 """A victim that has no tasks suggests at most this many other peers for the thief to ask."""
 HOLDERS_MAX: Final = 16
-"""The most peers that a leader remembers as having a copy of one blob."""
+"""The maximum number of peers that a leader remembers as having a copy of one blob."""
 HAVE_MAX: Final = 256
-"""The most newly stored blobs that a helper reports in one message."""
+"""The maximum number of newly stored blobs that a helper reports in one message."""
 DECLARATIONS_KEPT_MAX: Final = 4_096
-"""The most stages of one job whose signed descriptions a helper keeps."""
+"""The maximum number of stages of one job whose signed descriptions a helper keeps."""
 EXCEPTION_BYTES_MAX: Final = 384 << 10
 """The largest pickled exception, which must fit into a message. For a larger exception, only its
 type and text are sent.

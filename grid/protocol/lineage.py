@@ -31,8 +31,9 @@ from grid.protocol.signed import Signed, open_signed, sign
 
 ENLISTMENT_DOMAIN: Final = "grid/enlistment/1"
 LINEAGE_MAX: Final = 1_024
-"""The most entries in a lineage. To reach this limit, a job would need 1,024 different leaders,
-each enlisted by the previous leader. Such a lineage has a size of 160 kB and takes 0.1 s to verify.
+"""The maximum number of entries in a lineage. To reach this limit, a job would need 1,024 different
+leaders, each enlisted by the previous leader. Such a lineage has a size of 160 kB and takes 0.1 s
+to verify.
 """
 
 Lineage: TypeAlias = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=LINEAGE_MAX)]

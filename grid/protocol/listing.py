@@ -33,7 +33,9 @@ STAND_IN: Final = "/[this job left too many files for this version of peergrid: 
 PAGE_BYTES: Final = 4 << 20
 """The approximate size at which a page is full. Each character of a name counts as one byte."""
 PAGE_BYTES_MAX: Final = 5 * PAGE_BYTES
-"""The most bytes that are decompressed from a page. A character may take up to four bytes."""
+"""The maximum number of bytes that are decompressed from a page. A character may take up to four
+bytes.
+"""
 ROW_BYTES: Final = 70
 """The largest size of one file's row in a page, not counting the file's name."""
 

@@ -21,7 +21,9 @@ from grid.protocol import codec
 from grid.protocol.job import JobSpec, first_leader
 
 TRUSTED_MAX: Final = 256
-"""The most machines that a peer may trust individually. Their ids are sent in every handshake."""
+"""The maximum number of machines that a peer may trust individually. Their ids are sent in every
+handshake.
+"""
 ID_CHARS: Final = 16
 """The number of hex digits of a peer's id in a suggested `grid trust` command. Eight would be too
 few, because anybody can generate a key whose id starts with eight given digits.

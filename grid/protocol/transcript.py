@@ -16,8 +16,8 @@ import msgspec
 
 DIGEST_BYTES = 16
 SPANS_MAX = 4
-"""The most spans in one request. Each of stdout and stderr may have two: one for the output shown
-before this machine's peer was restarted, and one for the output shown since.
+"""The maximum number of spans in one request. Each of stdout and stderr may have two: one for the
+output shown before this machine's peer was restarted, and one for the output shown since.
 """
 
 Span: TypeAlias = tuple[

@@ -119,7 +119,7 @@ class Producer:
                     delivery.consumed(size)
                     self._flush(index)
             case _:
-                raise RefusedError(f"a producer may not send a {type(message).__name__} message")
+                raise RefusedError(f"a producer must not send a {type(message).__name__} message")
 
     def number(self, index: int) -> int:
         """Return the process's own number for one of its stages."""

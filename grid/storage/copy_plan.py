@@ -56,8 +56,9 @@ BLOBS_MAX: Final = 1 << 16
 no second copy.
 """
 HOLDERS_MAX: Final = 32
-"""The most peers that are remembered as possibly having a blob although they have not confirmed a
-copy. This number also limits how many peers, besides the replicas, are considered for a new copy.
+"""The maximum number of peers that are remembered as possibly having a blob although they have not
+confirmed a copy. This number also limits how many peers, besides the replicas, are considered for a
+new copy.
 """
 SOURCES_MAX: Final = 8
 """The number of peers that one request names as sources to download from."""

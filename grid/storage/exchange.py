@@ -27,8 +27,8 @@ from typing import Final
 from grid.storage import trees
 
 REMOVED_MAX: Final = 1024
-"""The most files that one call of `remove_folder` deletes. The limit exists because the call blocks
-the peer. Any remaining files are deleted when the job's folder is removed.
+"""The maximum number of files that one call of `remove_folder` deletes. The limit exists because
+the call blocks the peer. Any remaining files are deleted when the job's folder is removed.
 """
 
 

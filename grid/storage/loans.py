@@ -26,9 +26,9 @@ import trio
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The most links that `Loans.name` keeps for one job at a time. These extra links give lent blobs
-the file names that the job asks for. Beyond the limit, the job's processes create symbolic links
-themselves.
+"""The maximum number of links that `Loans.name` keeps for one job at a time. These extra links give
+lent blobs the file names that the job asks for. Beyond the limit, the job's processes create
+symbolic links themselves.
 """
 CHECKS_PER_LOAN: Final = 2
 """The number of older loans that are checked whenever a blob is lent. A loan whose blob has been

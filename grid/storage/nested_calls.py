@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 WAITING_MAX: Final = 1_024
-"""The most frames of one task that are allowed to queue behind a download. A full queue takes at
-most 64 MiB.
+"""The maximum number of frames of one task that are allowed to queue behind a download. A full
+queue takes at most 64 MiB.
 """
 
 

@@ -23,7 +23,7 @@ BLOBS_MAX: Final = 1 << 17
 reached, new blobs are neither counted nor freed.
 """
 TASKS_MAX: Final = 8
-"""The most tasks that are remembered as having stored the same blob.
+"""The maximum number of tasks that are remembered as having stored the same blob.
 
 When the blob is freed, the job's log records that these tasks' data was discarded on purpose. A
 task beyond the limit gets no such record. A peer that takes over the job therefore regards that

@@ -25,7 +25,9 @@ from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
 log = logging.getLogger(__name__)
 
 ADDRESSES_PER_PEER_MAX = 4
-"""The most addresses remembered for one peer. Each dead address can delay a dial by `CONNECT_S`."""
+"""The maximum number of addresses remembered for one peer. Each dead address can delay a dial by
+`CONNECT_S`.
+"""
 LOCATE_S = 5.0
 """The timeout for looking up a peer's address in the DHT."""
 

@@ -35,8 +35,8 @@ MESSAGE_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 blob.
 """
 RECORD_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 1024
-"""The most plaintext in one encrypted record. Noise's own limit of 65,535 bytes would take 16 times
-as many calls to the cipher.
+"""The maximum amount of plaintext in one encrypted record. Noise's own limit of 65,535 bytes would
+take 16 times as many calls to the cipher.
 """
 WRITE_BYTES_TARGET: Final = 64 << 10
 """Small messages are combined into one write to the socket until they reach this size."""
@@ -74,23 +74,25 @@ When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False
 queue is full, the connection stops reading.
 """
 UNREPORTED_LINKS_MAX: Final = 8
-"""The most control connections (those for messages, not blobs) with one peer. A closed connection
-still counts until the transport has reported its messages and its end to the rest of the daemon. At
-the limit, further connections from that peer are refused.
+"""The maximum number of control connections (those for messages, not blobs) with one peer. A closed
+connection still counts until the transport has reported its messages and its end to the rest of the
+daemon. At the limit, further connections from that peer are refused.
 """
 REQUESTS_RUNNING_MAX: Final = 64
-"""The most requests from one peer that are handled concurrently."""
+"""The maximum number of requests from one peer that are handled concurrently."""
 REQUESTS_WAITING_MAX: Final = 512
-"""The most running and waiting requests from one peer. Further requests get the error "busy"."""
+"""The maximum number of running and waiting requests from one peer. Further requests get the error
+"busy".
+"""
 REQUESTS_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of one peer's running and waiting requests."""
 
 CONNECTIONS_MAX: Final = 2048
-"""The most open connections, including those for blobs. At the limit, a new incoming connection
-replaces the longest idle one, or is refused if none is idle.
+"""The maximum number of open connections, including those for blobs. At the limit, a new incoming
+connection replaces the longest idle one, or is refused if none is idle.
 """
 HALF_OPEN_MAX: Final = 512
-"""The most incoming handshakes in progress.
+"""The maximum number of incoming handshakes in progress.
 
 At the limit, we pick the host with the most handshakes and abort its oldest. A handshake takes only
 milliseconds, but the limit must be high, because all peers that learn of a new job connect to the
@@ -111,20 +113,20 @@ than it sent, so the other side does not send an answer that is longer than what
 This padding allows an answer with a few certificates.
 """
 JOINS_MAX: Final = 128
-"""The most machines that are being admitted concurrently. A much lower limit applies to machines
-whose invite this peer must first look up in the DHT. That keeps them from crowding out the machines
-whose invites this peer already knows.
+"""The maximum number of machines that are being admitted concurrently. A much lower limit applies
+to machines whose invite this peer must first look up in the DHT. That keeps them from crowding out
+the machines whose invites this peer already knows.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25
 """A joining machine retries an overloaded peer after this pause, for up to `JOIN_AGAIN_S`."""
 BLOB_LINKS_MAX: Final = 4
-"""The most blob connections with one peer. Each side opens one, and two more may be left over from
-before a restart.
+"""The maximum number of blob connections with one peer. Each side opens one, and two more may be
+left over from before a restart.
 """
 ADDRESSES_KNOWN_MAX: Final = 32
-"""The most disconnected peers whose addresses are remembered. The least recently used are dropped,
-and their addresses can be looked up in the DHT again.
+"""The maximum number of disconnected peers whose addresses are remembered. The least recently used
+are dropped, and their addresses can be looked up in the DHT again.
 """
 
 KEEP_S: Final = 0.5
@@ -136,14 +138,16 @@ doubled for each failure, with random jitter.
 """
 
 BLOB_CHUNK_BYTES: Final = 1 << 20
-"""The most bytes of a blob in one request. This amount fits into one encrypted record, and it is
-the unit in which the blob store verifies data (a BLAKE3 chunk group).
+"""The maximum number of bytes of a blob in one request. This amount fits into one encrypted record,
+and it is the unit in which the blob store verifies data (a BLAKE3 chunk group).
 """
 BLOB_READS_MAX: Final = 16
-"""The most blob requests in flight to one peer. Their answers take up to 16 MiB of memory."""
+"""The maximum number of blob requests in flight to one peer. Their answers take up to 16 MiB of
+memory.
+"""
 BLOB_SERVED_AT_ONCE: Final = 3
-"""The most blob requests from one peer that are served concurrently, so that reading from disk
-overlaps with encrypting and sending.
+"""The maximum number of blob requests from one peer that are served concurrently, so that reading
+from disk overlaps with encrypting and sending.
 """
 BLOB_READ_S: Final = 30.0
 """The timeout for one chunk of a blob. A slower peer is treated as unreachable."""

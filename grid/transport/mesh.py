@@ -67,7 +67,9 @@ from grid.transport.twins import Twins
 log = logging.getLogger(__name__)
 
 JOINER_ADDRESSES_MAX: Final = 16
-"""The most addresses of members that a joining machine is given. It finds the rest in the DHT."""
+"""The maximum number of addresses of members that a joining machine is given. It finds the rest in
+the DHT.
+"""
 
 
 async def _nowhere(peer: PeerId) -> Sequence[Address]:
@@ -299,7 +301,9 @@ class Mesh:
         """
         if channel.peer == self.id:
             self.twins.compare_with_self(channel.hello)
-            return Verdict(Code.REFUSED, "the peer called itself, or a copy of its machine")
+            return Verdict(
+                Code.REFUSED, "the peer connected to itself, or to a clone of its machine"
+            )
         link = self._remote(channel.peer).link
         if link is not None and (verdict := await self.twins.separate(link, channel.hello)):
             return verdict

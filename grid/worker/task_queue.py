@@ -23,8 +23,8 @@ from collections.abc import Callable, Iterable
 from grid.ipc.ranges import Range, RangeSet, TaskRange, joined, size_of
 
 STEAL_RANGES_MAX = 64
-"""The most ranges that one steal takes. The stolen ranges are sent as a signed list, and this limit
-keeps the list's size to about a kilobyte.
+"""The maximum number of ranges that one steal takes. The stolen ranges are sent as a signed list,
+and this limit keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
 """The least duration assumed for a task. If no stage has an estimate, all tasks get this duration,

@@ -21,8 +21,8 @@ from grid.ipc import wire
 from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
-"""The most finished stages with unread results that are kept, so that their errors can be reported
-when the script ends.
+"""The maximum number of finished stages with unread results that are kept, so that their errors can
+be reported when the script ends.
 """
 
 

@@ -70,8 +70,8 @@ JSON, or b"" if the task has removed the file.
 MAP_BYTES: Final = 64 << 10
 """The size from which a file's contents are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
-"""The most files that are mapped at once. Each mapping holds a descriptor, so further files are
-read instead.
+"""The maximum number of files that are mapped at once. Each mapping holds a descriptor, so further
+files are read instead.
 """
 INPUT_BYTES_COPIED: Final = 64 << 20
 """The total size of the job's input files that each process copies. Any further input files remain

@@ -60,7 +60,7 @@ files, so that the job's other files still fit.
 SHOWN_MAX: Final = 3
 """The number of files that a message lists by name."""
 REMOVALS_MAX: Final = 10_000
-"""The most removals that are remembered.
+"""The maximum number of removals that are remembered.
 
 A removal is remembered because a result that arrives later may still include the removed file. Such
 a result comes from a task that ran at about the same time as the removal, so old removals can be
@@ -357,7 +357,7 @@ class Leftovers:
             )
         if cut:
             _warn(
-                f"{listed(cut)} may be returned in pieces, "
+                f"{listed(cut)} may have parts missing, "
                 "because tasks that appended to the file ran again, or the script resumed"
             )
         if lost:

@@ -20,7 +20,9 @@ from grid.api import patches
 from grid.platform import appends
 
 PATHS_MAX: Final = 1_000_000
-"""The most paths that are recorded for one task. A job can't return more files than this."""
+"""The maximum number of paths that are recorded for one task. A job can't return more files than
+this.
+"""
 WAS_EMPTY: Final = 1 << 40
 """A flag of our own that is combined with the `os.O_*` flags. It means that the file was absent or
 empty when it was first opened for appending.

@@ -33,10 +33,12 @@ if TYPE_CHECKING:
     from grid.api.folders.private import Journal, Private
 
 FOLDERS_MAX: Final = 5
-"""The most warnings that one process reports. Further ones would tell the user nothing new."""
+"""The maximum number of warnings that one process reports. Further ones would tell the user nothing
+new.
+"""
 REMOVED_MAX: Final = 10_000
-"""The most removed paths that a process remembers. Forgetting one is harmless: at worst, an error
-about that path gets a needless hint that the sandbox hides it.
+"""The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
+worst, an error about that path gets a needless hint that the sandbox hides it.
 """
 _SYSTEM: Final = ("/dev/", "/proc/", "/sys/")
 

@@ -64,8 +64,8 @@ REPEATED_BYTES_MAX: Final = 1 << 30
 Without a limit, a shared file would be sent once for each worker.
 """
 HELD_MAX: Final = 1000
-"""The most paths that one task can hold. The kernel keeps locks in a list, so locking becomes slow
-when there are many.
+"""The maximum number of paths that one task can hold. The kernel keeps locks in a list, so locking
+becomes slow when there are many.
 """
 _CACHES: Final = (
     r"\.cache|\.git|__pycache__|site-packages|conda-meta|pyvenv\.cfg"

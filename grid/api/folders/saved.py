@@ -85,7 +85,7 @@ class SavedFiles:
             return (
                 f"the files outside the job's folder ({listed(own)}) hold more than "
                 f"{BYTES_MAX >> 30} GiB; "
-                "use a relative path, or tempfile"
+                "use a relative path, or the module tempfile"
             )
         for name, stream in self._open():
             if stream is None:

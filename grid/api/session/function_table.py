@@ -27,8 +27,8 @@ from grid.ipc import wire
 CAPTURED_BYTES_WARN = 10 << 20
 """The size of a pickled function above which we warn, because every worker receives all of it."""
 FUNCTIONS_MAX = 1024
-"""The most pickled functions that a session remembers. A remembered function need not be sent
-again.
+"""The maximum number of pickled functions that a session remembers. A remembered function need not
+be sent again.
 """
 NAME_CHARS_MAX = 1_000
 STORED = b"stored "

@@ -37,7 +37,7 @@ from grid.api.session.session import Session
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
-"""The most read hints in one page, which keeps the hints under half a megabyte.
+"""The maximum number of read hints in one page, which keeps the hints under half a megabyte.
 
 A read hint says which stored data a task reads, so that the task can run near that data. A task
 without a hint can be placed on any machine.

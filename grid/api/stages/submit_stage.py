@@ -38,8 +38,8 @@ from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 PENDING_BYTES_MAX = 64 << 20
-"""The most bytes of calls that are buffered while the peer has asked for a pause. Beyond this,
-`submit` blocks.
+"""The maximum number of bytes of calls that are buffered while the peer has asked for a pause.
+Beyond this, `submit` blocks.
 """
 
 

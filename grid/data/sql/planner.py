@@ -29,8 +29,8 @@ from grid.data.sql.stages import Cutter, Stage
 from grid.data.sql.table import Table, plain
 
 PARTITION_BYTES = 1 << 30
-"""The most table data in one partition. A partition is the share of a stage that one task
-processes.
+"""The maximum amount of table data in one partition. A partition is the share of a stage that one
+task processes.
 
 The data is measured as the size that all of the table's columns take in memory. With partitions
 this small, losing a task wastes only seconds of work.

@@ -42,8 +42,8 @@ A filter is worthwhile if the small side is at most `BYTES_MIN`, and never if it
 INPUT_RATIO = 8
 """The factor by which a task's own input must exceed the small side for a filter to pay off."""
 PIECES_MAX = 256
-"""The most files that the small side may have. Every task may need one request to fetch each
-file.
+"""The maximum number of files that the small side may have. Every task may need one request to
+fetch each file.
 """
 _DROPS_UNMATCHED = (plan.INNER, plan.LEFT, plan.LEFT_SEMI, plan.LEFT_ANTI, plan.RIGHT_SEMI)
 """The join types in which a right row without a match has no effect on the result."""

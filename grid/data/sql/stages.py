@@ -34,8 +34,8 @@ TASK_BYTES_MIN = 256 << 10
 starting a task.
 """
 MERGED_MAX = 16
-"""The most sorted partitions that one task merges. There is a limit because the task keeps a few
-batches of each partition in memory.
+"""The maximum number of sorted partitions that one task merges. There is a limit because the task
+keeps a few batches of each partition in memory.
 """
 _VOLATILE = re.compile(r"\b(rand|random|uuid)\(")
 

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
-"""The most parts in which another peer may send a job's list of output files. The list takes up to
-4 MiB in its stored form, and up to 24 MiB as JSON.
+"""The maximum number of parts in which another peer may send a job's list of output files. The list
+takes up to 4 MiB in its stored form, and up to 24 MiB as JSON.
 """
 HOLDERS_ASKED_MAX: Final = 16
 """The largest number of peers that are asked for one of a job's output files."""

@@ -49,11 +49,11 @@ a message.
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000
-"""The most archived jobs that are considered for a list of jobs when `ListQuestion.older` is
-true.
+"""The maximum number of archived jobs that are considered for a list of jobs when
+`ListQuestion.older` is true.
 """
 MATCHES_MAX: Final = 8
-"""The most archived jobs that are returned by a search for a name or an id prefix."""
+"""The maximum number of archived jobs that are returned by a search for a name or an id prefix."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
 

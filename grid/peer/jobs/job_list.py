@@ -33,7 +33,9 @@ ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
-"""The most machines that a job's row names. They are the leader and the busiest other peers."""
+"""The maximum number of machines that a job's row names. They are the leader and the busiest other
+peers.
+"""
 ROWS_BYTES_MAX: Final = 3 << 20
 """The maximum size of the list, chosen so that the list fits into one reply. This is enough for
 about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.

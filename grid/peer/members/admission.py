@@ -244,7 +244,7 @@ class Admission:
         The transport has already verified that the machine holds the invite that `hello` names.
         """
         if not self.membership.roles & Role.INVITE:
-            raise RemoteError("unknown", "the peer at that address may not admit others")
+            raise RemoteError("unknown", "the peer at that address is not allowed to admit others")
         if hello.claim is None or hello.claim.key != hello.public:
             raise RemoteError(
                 "refused", "the joining machine has not signed its request to use this invite"

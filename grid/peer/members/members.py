@@ -48,7 +48,9 @@ KNOCK_S: Final = 1.0
 KNOCKS_MAX: Final = 8
 """The number of addresses that `Members.knock` tries at once."""
 NAMED_MAX: Final = 8
-"""The most newly revoked machines that are reported to the user after one change of the roster."""
+"""The maximum number of newly revoked machines that are reported to the user after one change of
+the roster.
+"""
 
 
 @dataclass

@@ -54,14 +54,16 @@ ASK_S: Final = 1.0
 waiting.
 """
 ASKED_MAX: Final = 1_000
-"""The most machines that are asked for their versions. `grid status` lists no more than this."""
+"""The maximum number of machines that are asked for their versions. `grid status` lists no more
+than this.
+"""
 REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
 CALLERS_REPORTED_MAX: Final = 8
-"""The most addresses that are logged within `REPORT_AGAIN_S` for connecting with an incompatible
-protocol. The limit is low because anyone can open such a connection, and could otherwise flood the
-log.
+"""The maximum number of addresses that are logged within `REPORT_AGAIN_S` for connecting with an
+incompatible protocol. The limit is low because anyone can open such a connection, and could
+otherwise flood the log.
 """
 
 

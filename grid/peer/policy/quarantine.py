@@ -33,9 +33,9 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""The most findings that are kept for the jobs of this peer's owner. Equally many more are kept for
-the jobs of all other owners combined. In total, the findings typically take 100 KB, and at most 2.5
-MB.
+"""The maximum number of findings that are kept for the jobs of this peer's owner. Equally many more
+are kept for the jobs of all other owners combined. In total, the findings typically take 100 KB,
+and at most 2.5 MB.
 """
 log = logging.getLogger(__name__)
 

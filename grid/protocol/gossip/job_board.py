@@ -28,14 +28,17 @@ from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement
 
 CONFLICTS_MAX: Final = 4
-"""The most conflicting outcomes that are remembered for one job. Conflicts are rare, because each
-requires a network partition that separates some of the job's machines from the majority.
+"""The maximum number of conflicting outcomes that are remembered for one job. Conflicts are rare,
+because each requires a network partition that separates some of the job's machines from the
+majority.
 """
 ENDS_TOLD_MAX: Final = 64
-"""The most announcements of ended branches that are sent to a peer when it connects."""
+"""The maximum number of announcements of ended branches that are sent to a peer when it
+connects.
+"""
 VOTERS_KNOWN_MAX: Final = 64
-"""The most peers that are remembered as storing one job's log. This is twice the largest number of
-peers that can store the log at one time.
+"""The maximum number of peers that are remembered as storing one job's log. This is twice the
+largest number of peers that can store the log at one time.
 """
 
 

@@ -23,8 +23,8 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobSpec
 
 JOBS_MAX: Final = 4_096
-"""The most jobs in the table. The least recently used job is evicted first. Jobs that this peer
-works on are looked up constantly, so they stay.
+"""The maximum number of jobs in the table. The least recently used job is evicted first. Jobs that
+this peer works on are looked up constantly, so they stay.
 """
 
 

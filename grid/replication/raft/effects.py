@@ -52,26 +52,18 @@ class Why(enum.StrEnum):
     """The reason why a request was refused or a leader stepped down."""
 
     NOT_LEADER = "not the leader"
-    TOO_LARGE = "an entry is too large, or there is none"
-    """A proposal has no payloads, or one of its payloads is too large."""
+    TOO_LARGE = "the proposal is empty, or one of its entries is too large"
     NO_OWN_COMMIT = "no entry of the leader's own term is committed yet"
     CHANGE_PENDING = "the last change of members is not committed yet"
     ONE_AT_A_TIME = "voters can be added or removed only one at a time"
     NOT_CAUGHT_UP = "only a learner that has caught up can become a voter"
-    NO_CHANGE = "it changes nothing"
-    """The requested configuration equals the current one."""
-    BAD_CONFIG = "it is no valid configuration"
-    """The requested configuration is invalid."""
-    BAD_SNAPSHOT = "the snapshot is too large, or not of a committed entry after the last one"
-    """The snapshot is too large, or its index is not that of a committed entry after the previous
-    snapshot.
-    """
+    NO_CHANGE = "the requested configuration equals the current one"
+    BAD_CONFIG = "the requested configuration is invalid"
+    BAD_SNAPSHOT = "the snapshot is too large, uncommitted, or not newer than the previous one"
     HIGHER_TERM = "a higher term began"
     LOST_QUORUM = "a majority was not heard for an election timeout"
-    REMOVED = "it is no voter any more"
-    """The leader stepped down because it was removed from the voters."""
-    RESIGNED = "it was asked to"
-    """The leader stepped down because of a Resign event."""
+    REMOVED = "the leader was removed from the voters"
+    RESIGNED = "the leader was asked to resign"
 
 
 class _Value(msgspec.Struct, frozen=True, gc=False):

@@ -58,8 +58,8 @@ the link busy while the next is being requested. More transfers would only share
 delay each other.
 """
 SESSIONS_MAX = 4_096
-"""The most sessions that the leader remembers. If a helper repeats a batch of a forgotten session,
-that batch might be counted twice in the statistics of executed tasks.
+"""The maximum number of sessions that the leader remembers. If a helper repeats a batch of a
+forgotten session, that batch might be counted twice in the statistics of executed tasks.
 """
 UNDECLARED_MAX = 4_096
 """After a change of leader, results may arrive before the restarted script has declared their tasks

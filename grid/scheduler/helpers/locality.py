@@ -37,8 +37,8 @@ needed because the network may be faster than it was measured to be, or the peer
 be stuck.
 """
 READS_MAX: Final = 1 << 18
-"""The most `Read` records that are remembered for one job. They take about 50 MB. Further tasks run
-on any free peer, wherever their data is.
+"""The maximum number of `Read` records that are remembered for one job. They take about 50 MB.
+Further tasks run on any free peer, wherever their data is.
 """
 
 

@@ -34,10 +34,10 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 BLOBS_WATCHED_MAX = 1 << 16
-"""The most blobs whose locations are remembered. The table takes about 20 MB."""
+"""The maximum number of blobs whose locations are remembered. The table takes about 20 MB."""
 LOST_MAX = 1024
-"""The most disconnected peers that are remembered. A peer that drops off this list may be asked for
-a blob again, which wastes time but does no harm.
+"""The maximum number of disconnected peers that are remembered. A peer that drops off this list may
+be asked for a blob again, which wastes time but does no harm.
 """
 
 

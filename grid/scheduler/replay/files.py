@@ -101,7 +101,7 @@ class RecordedFiles:
                     )
                     self._recorder.tell(
                         "files left",
-                        f"{text}: check that folder, and use the same names in each run",
+                        f"{text}: check that folder, and use the same file names in each run",
                     )
         self._bytes = sum(map(_size, self._job_state.answers))
 

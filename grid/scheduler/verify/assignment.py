@@ -32,8 +32,9 @@ if TYPE_CHECKING:
 GRANT_S: Final = 0.5
 """One grant contains about this many seconds of work for each of the helper's slots."""
 AHEAD_TASKS_MAX: Final = 2048
-"""The most tasks that a helper may hold. A helper can produce tiny results faster than the leader
-hashes them. Without a limit, its heartbeats would be delayed behind a long queue of results.
+"""The maximum number of tasks that a helper may hold. A helper can produce tiny results faster than
+the leader hashes them. Without a limit, its heartbeats would be delayed behind a long queue of
+results.
 """
 UNANSWERED_MAX: Final = 3
 """The user is notified when more than this many requests for one check are unanswered."""

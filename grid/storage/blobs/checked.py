@@ -30,7 +30,9 @@ reading it.
 """
 CHECKSUM_BYTES = 8
 KEPT_BYTES_MAX = 32 << 20
-"""The most memory that cached checksums may take. This is enough for a terabyte of blobs."""
+"""The maximum amount of memory that cached checksums may take. This is enough for a terabyte of
+blobs.
+"""
 KEPT_BLOBS_MAX = 1 << 16
 """The largest number of blobs whose checksums are cached. At this size, the cache's dictionary
 takes 15 MB in addition to the checksums.

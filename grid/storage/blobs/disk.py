@@ -40,7 +40,9 @@ FILE_MODE = 0o444
 """The permissions of a stored blob. It is read-only because users' processes map it into memory."""
 READ_BYTES = 1 << 20
 WRITE_BYTES_MAX = 64 << 20
-"""The most bytes that are passed to one write call. Linux writes at most 2 GiB per call."""
+"""The maximum number of bytes that are passed to one write call. Linux writes at most 2 GiB per
+call.
+"""
 
 
 BLOCK_BYTES = 4096

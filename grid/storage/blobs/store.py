@@ -54,8 +54,9 @@ from grid.storage.blobs.writer import Writer
 RESTART = "restart"
 """The owner name under which the store pins all blobs that it finds when it starts."""
 UNWANTED_MAX = 1024
-"""The most blobs that `trim` remembers after failing to delete them, so that its next call can try
-again. A deletion can fail because a blob is pinned briefly while it is flushed to the disk.
+"""The maximum number of blobs that `trim` remembers after failing to delete them, so that its next
+call can try again. A deletion can fail because a blob is pinned briefly while it is flushed to the
+disk.
 """
 READ_BYTES_MAX = 16 << 20
 """The largest range that `read` returns. Other peers request at most 1 MiB at a time."""

@@ -73,8 +73,8 @@ often because the answers are long. Processing an answer takes about 1% of the a
 CANDIDATES = 16
 """The number of a partial source's chunks that are compared in order to pick the rarest."""
 PASSED_OVER_MAX = 1024
-"""The most chunks that are skipped while searching for a chunk that no partial source has. This
-limits one search to about a millisecond.
+"""The maximum number of chunks that are skipped while searching for a chunk that no partial source
+has. This limits one search to about a millisecond.
 """
 FAILURES_MAX = 3
 """The number of consecutive failures after which a source is dropped from the download."""

@@ -18,7 +18,7 @@ from grid import msgpack
 from grid.ipc import frames, wire
 
 FDS_MAX = 8
-"""The most descriptors in one order. An order to fork uses at most five."""
+"""The maximum number of descriptors in one order. An order to fork uses at most five."""
 
 
 class Fork(wire.Message, tag=1, frozen=True):

@@ -28,7 +28,9 @@ from grid.platform import processes
 PRINT_FLUSH_BYTES: Final = 8 << 10
 """The amount of buffered stderr at which it is sent."""
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
-"""The most output that is copied for one task. More would drown out the other tasks' output."""
+"""The maximum amount of output that is copied for one task. More would drown out the other tasks'
+output.
+"""
 
 TOO_MUCH: Final = (
     b"\n[this task printed more than 1 MiB: the rest is dropped here; see the job's stdout]\n"

@@ -61,11 +61,13 @@ through the socket. A segment that exceeds the socket's buffer would also wake b
 several times.
 """
 TINY_MAX: Final = 1 << 14
-"""The most scalar results in one segment. Each takes at most 9 bytes, except for huge integers."""
+"""The maximum number of scalar results in one segment. Each takes at most 9 bytes, except for huge
+integers.
+"""
 FAILED_BYTES_MAX: Final = serialize.EXCEPTION_BYTES_MAX // 2
 """The size limit for a failed task's files, which are sent in one message with its exception."""
 TEXT_MAX: Final = 64 << 10
-"""The most characters in a traceback or an error message."""
+"""The maximum number of characters in a traceback or an error message."""
 NAME_CHARS_MAX: Final = 1_000
 TINY: Final = frozenset({int, float, bool, type(None)})
 """The types of results that are small and immutable. Such results are pickled later, in bulk."""

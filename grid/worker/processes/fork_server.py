@@ -45,7 +45,7 @@ late, the job's whole sandbox is therefore killed. The limit is long because the
 seconds to free a large process.
 """
 STDERR_BYTES_MAX = 1 << 20
-"""The most bytes that are read from a zygote's stderr to find out why it failed."""
+"""The maximum number of bytes that are read from a zygote's stderr to find out why it failed."""
 CHANNEL_BUFFER_BYTES = 1 << 20
 """The buffer size of a child's socket. It is large so that sending a batch of arguments takes only
 a few system calls.

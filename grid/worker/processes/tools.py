@@ -24,7 +24,7 @@ from grid.protocol.errors import PeerError
 from grid.worker.processes.watch import LimitError, Limits, Watch
 
 MESSAGE_LINES_MAX: Final = 6
-"""The most lines of uv's error message that are shown to the job's author."""
+"""The maximum number of lines of uv's error message that are shown to the job's author."""
 OUTPUT_BYTES_KEPT: Final = 64 << 10
 CANT_BUILD: Final = "the job's environment can't be built: "
 

@@ -79,16 +79,16 @@ OVERHEAD_BYTES: Final = 256 << 20
 PEER_BYTES: Final = 512 << 20
 """A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
 GROWTH_PER_BYTE_MAX: Final = 500
-"""The most bytes by which the daemon's memory can grow for each byte that a job sends. In the worst
-case, two bytes of a message declare a block of task arguments, and the daemon needs about a
-thousand bytes to track that block.
+"""The maximum number of bytes by which the daemon's memory can grow for each byte that a job sends.
+In the worst case, two bytes of a message declare a block of task arguments, and the daemon needs
+about a thousand bytes to track that block.
 """
 FREE_BYTES_MIN: Final = 1 << 30
 """The free space below which a disk counts as nearly full. The threshold is lowered to a twentieth
 of the space that was free at the job's start, if that is less.
 """
 WRITTEN_BYTES_MAX: Final = 64 << 20
-"""The most bytes that a job may write while the disk is nearly full."""
+"""The maximum number of bytes that a job may write while the disk is nearly full."""
 RUNNING_PER_CORE_MAX: Final = 16
 """The number of busy threads per core above which a job gets the lowest priority. Otherwise the
 daemon would get too little processor time to send its heartbeats.
@@ -109,7 +109,7 @@ class Limits:
     memory_bytes: int | None = None
     scratch_bytes: int | None = None
     processes: int | None = None
-    """The most processes and threads, counted together."""
+    """The maximum number of processes and threads, counted together."""
     cores: int | None = None
     cgroup: Path | None = None
 

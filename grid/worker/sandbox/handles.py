@@ -33,7 +33,9 @@ DESCRIPTOR_BYTES: Final = 2 << 10
 MAPPING_BYTES: Final = 256
 """The approximate kernel memory for one memory mapping."""
 MESSAGES_MAX: Final = 1024
-"""The most messages that are inspected in one socket. A buffer of the default size holds fewer."""
+"""The maximum number of messages that are inspected in one socket. A buffer of the default size
+holds fewer.
+"""
 NESTING_MAX: Final = 2
 """The depth to which sockets that are queued inside other sockets are followed. Each level can take
 up to 253 of the daemon's descriptors.

@@ -18,7 +18,9 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 LINKS_MAX: Final = 40
-"""The most symbolic links that are followed in one path. The kernel has the same limit."""
+"""The maximum number of symbolic links that are followed in one path. The kernel has the same
+limit.
+"""
 
 
 class Kind(enum.IntEnum):

@@ -35,8 +35,8 @@ FILE_BYTES_MIN: Final = 16 << 10
 this minimum, many tiny files could exhaust the inodes while staying within the job's limit.
 """
 HANDLES_S_MAX: Final = 0.5
-"""The most processor time that one measurement of memory spends on handles. It is enough for about
-50,000 of them.
+"""The maximum amount of processor time that one measurement of memory spends on handles. It is
+enough for about 50,000 of them.
 """
 _NUMBER: Final = re.compile(rb"^(\w+):?\s+(\d+)", re.MULTILINE)
 

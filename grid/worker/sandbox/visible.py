@@ -73,8 +73,8 @@ INSTALLED: Final = (
 whole, because it may also hold credentials, as ~/.cargo does.
 """
 PREFIXES_MAX: Final = 32
-"""The most software installations that are made visible because a symbolic link in a folder on PATH
-points into them. Each one adds a few milliseconds to the start of a sandbox.
+"""The maximum number of software installations that are made visible because a symbolic link in a
+folder on PATH points into them. Each one adds a few milliseconds to the start of a sandbox.
 """
 
 

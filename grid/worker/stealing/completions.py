@@ -40,11 +40,15 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 UNACKNOWLEDGED_MAX: Final = 256
-"""The most batches that may await an acknowledgement. Further results wait in the queue."""
+"""The maximum number of batches that may await an acknowledgement. Further results wait in the
+queue.
+"""
 RESULTS_MAX: Final = 4_096
-"""The most ranges of results in one batch."""
+"""The maximum number of ranges of results in one batch."""
 FAILURES_MAX: Final = 64
-"""The most failed tasks in one batch. The limit is low because each may include a traceback."""
+"""The maximum number of failed tasks in one batch. The limit is low because each may include a
+traceback.
+"""
 
 
 class _Result(NamedTuple):

@@ -51,8 +51,8 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SEGMENTS_MAX = 512
-"""The most segments in one grant, which keeps their table under 50 KiB. A segment holds the pickled
-arguments of consecutive tasks.
+"""The maximum number of segments in one grant, which keeps their table under 50 KiB. A segment
+holds the pickled arguments of consecutive tasks.
 """
 STAGE_BYTES = 512
 """The approximate size of a signed declaration, in which the leader names the function and options
@@ -61,7 +61,9 @@ of a stage (one `map`, for example).
 REF_BYTES = 40
 """The approximate size of a reference to a stored file that a segment's tasks will read."""
 KNOWN_RANGES_MAX = 64
-"""The most ranges that are read from a thief's list of the stages that it already knows."""
+"""The maximum number of ranges that are read from a thief's list of the stages that it already
+knows.
+"""
 
 Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
 """A function that removes from the queue the tasks whose data is already on the thief's machine. It

@@ -65,10 +65,12 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 RESENT_MAX: Final = 4
-"""The most batches of results that are resent at once to a silent leader, oldest first."""
+"""The maximum number of batches of results that are resent at once to a silent leader, oldest
+first.
+"""
 STORED_BLOBS_MAX: Final = 4_096
-"""The most blobs (files that tasks stored here) that are reported to a new leader. If there are
-more, only the most recent ones are reported.
+"""The maximum number of blobs (files that tasks stored here) that are reported to a new leader. If
+there are more, only the most recent ones are reported.
 """
 
 
