@@ -64,7 +64,7 @@ about 13 copies a second.
 """
 REFRESHES_PER_ROUND = 4
 EXPLORED_PER_ROUND = 4
-"""The number of contacts that one round of discovery asks about the emptiest buckets."""
+"""The number of contacts that `Upkeep._explore` queries in one round."""
 EMPTIEST_BUCKETS = 3
 SUBTREES_ASKED = 8
 """The number of subtrees of the id space that a joining node asks about (see
@@ -194,7 +194,7 @@ class Upkeep:
     # ---- finding new contacts ----
 
     async def _bootstrap(self) -> None:
-        """Keep trying to reach each known address at which the routing table has no contact."""
+        """Keep trying to reach the known addresses. Skip those of contacts in the routing table."""
         protocol, pause_s = self._protocol, 0.5
         if not self._addresses:
             self.ready.set()

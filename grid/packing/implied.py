@@ -43,10 +43,11 @@ def requirements(modules: Iterable[Path]) -> list[Requirement]:
 
 
 def _readers(sources: dict[Path, str]) -> list[str]:
-    """Return the packages that read the kinds of table (PostgreSQL, Delta, ...) named in `sources`.
+    """Return the packages that are needed to read the tables in `sources`.
 
-    Any string literal may be a table's location or a query, so all of them are examined. If a query
-    uses views, the tables behind those views are included.
+    The packages depend on each table's kind, such as PostgreSQL or Delta. Any string literal may be
+    a table's location or a query, so all literals are examined. If a query uses views, the tables
+    behind those views are included.
     """
     from grid.data.sql import text
     from grid.data.sql.errors import SqlError

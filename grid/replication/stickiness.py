@@ -29,8 +29,8 @@ class Stickiness:
         self._raft = raft
         self._released_term = 0
         self._challengers: dict[NodeId, int] = {}
-        """Maps each voter that has sent this member a challenge to the term that this member was
-        leading when the challenge arrived.
+        """Maps each voter that has challenged this member to a term. This member was the leader of
+        that term when the challenge arrived.
         """
         self._candidacy: Receive | None = None
         """A request for votes from the successor that the leader has chosen. The request is held

@@ -1,4 +1,4 @@
-"""Connects a job's dispatcher to the processes that run tasks and to the tasks that make calls.
+"""Connects a job's dispatcher to its workers, and serves tasks that make grid calls themselves.
 
 A `Scheduler` exists on the job's leader, which is the peer that runs the script. It inherits the
 tracking of tasks from `Dispatcher`, and adds three things:
@@ -8,8 +8,8 @@ tracking of tasks from `Dispatcher`, and adds three things:
   `grid.scheduler.helpers.helpers`.
 - It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
   which handles the frames (messages) that the process sends.
-- It removes the stages (the tasks of one `map` or one function) that are obsolete because the
-  script has saved a checkpoint of its state.
+- It removes obsolete stages. A stage consists of the tasks of one `map` or one function. Stages
+  become obsolete when the script saves a checkpoint of its state.
 """
 
 from __future__ import annotations
@@ -65,9 +65,10 @@ class Scheduler(Dispatcher):
         """
         self.replayer: Replayer | None = None
         self._replay_holds: Callable[[], list[TaskRange]] = list
-        """A function that returns the unfinished tasks that the replayer holds back. (The replayer
-        answers a restarted script's calls from the job's log.) The function has an attribute of its
-        own, because such tasks can remain after `self.replayer` is cleared.
+        """A function that lists the unfinished tasks held back by the replayer.
+
+        The replayer answers a restarted script's calls from the job's log. Tasks can still be held
+        back after `self.replayer` is cleared, so we store this function separately.
         """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
@@ -96,8 +97,8 @@ class Scheduler(Dispatcher):
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
 
     def start_replay(self, replayer: Replayer) -> None:
-        """Begin a replay, which answers the script's calls with the results that an earlier leader
-        has logged, wherever that is possible.
+        """Begin a replay. Where possible, it answers the script's calls with the results that an
+        earlier leader has logged.
         """
         self.replayer = replayer
         self._replay_holds = replayer.held
@@ -226,8 +227,10 @@ class Scheduler(Dispatcher):
             producer.close()
 
     def close_children(self, peer: PeerId) -> list[int]:
-        """Cancel the calls of all tasks on a peer that is gone, and return the tokens (the peer's
-        ids) of the workers that ran those tasks.
+        """Cancel the calls of all tasks on a peer that is gone.
+
+        Return the tokens of the workers that ran those tasks. A token is the number by which `peer`
+        identifies one of its workers.
         """
         tokens = [key[1] for key in self._children if isinstance(key, tuple) and key[0] == peer]
         for token in tokens:

@@ -39,8 +39,8 @@ OUTCOME_BYTES_MAX: Final = 4 << 20
 files. A larger outcome could not be passed to a command.
 """
 STAGES_TOLD_MAX: Final = 200
-"""A command that shows a job's progress gets at most this many stages in each answer, because a
-script that calls `map` in a loop may have tens of thousands of stages.
+"""The maximum number of stages in one progress report to a command. A script that calls `map` in a
+loop may have tens of thousands of stages.
 """
 
 
@@ -87,7 +87,7 @@ def describe(
 
 
 def pack_shown(shown: dict[str, Any]) -> bytes:
-    """Compress an object from `describe`, for the last event in the log of a job that has ended."""
+    """Compress an object from `describe`. An ended job stores it in the last event of its log."""
     left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")
     return zlib.compress(
         json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode()

@@ -1,7 +1,7 @@
-"""Returns the files that a job leaves in its sandboxes' /tmp and home directory to the user.
+"""Gives the user the files that a job leaves in its sandboxes' /tmp and home directory.
 
 A job runs in one sandbox on each machine. Each sandbox has its own /tmp and home directory, which
-are deleted with it. Workers therefore attach the files that tasks leave there to the tasks' results
+are deleted with it. Workers therefore send the files in these folders along with the tasks' results
 (`private.py` explains how). This module runs in the script's process and reassembles those files in
 a temporary folder, with one copy for each file and sandbox. When the script ends, the copies and
 the files in the script's own sandbox are placed in `grid-outside/` in the working folder. For
@@ -9,9 +9,8 @@ example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
 Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
 of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
-range never arrive, the file is reported as lost. A part of the file that lies in none of the stated
-ranges was written by a run of a task whose result was discarded. Such a part is cut out of the
-file.
+range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. A
+task wrote them, but the result of that run was discarded. Such bytes are cut out of the file.
 
 Further rules:
 
@@ -83,8 +82,8 @@ class _Copy:
     path: str
     """The temporary file that holds the received bytes, each at its original offset."""
     call: int
-    """The number of the call whose results included the file's last change. The script's calls to
-    the grid, such as `grid.map`, are numbered in order.
+    """Identifies the call that reported the file's last change. The script's calls to the grid,
+    such as `grid.map`, are numbered in order.
     """
     named: Ranges = ()
     """The byte ranges that results have stated, with or without their data."""
@@ -122,8 +121,8 @@ class Leftovers:
         self._copies: dict[str, dict[str, _Copy]] = {}
         """The copies by file name, and then by sandbox ID."""
         self._removals: dict[str, tuple[int, int]] = {}
-        """For each removed name, the number of the last call that removed it, and the time in ns at
-        which the removal was reported.
+        """Maps each removed name to (call number, time in ns). The call is the last one that
+        removed the name. The time says when the removal was reported.
         """
         self._own: dict[str, tuple[int, bool]] = {}
         """The equivalents of `_Copy.call` and `_Copy.held` for the files in this process's
@@ -262,9 +261,9 @@ class Leftovers:
     def is_scratch(self, name: str, path: str) -> bool:
         """Return True if a file in this process's sandbox should not be delivered.
 
-        That is the case if the file no longer exists. It is also the case if a task removed the
-        same name after the file last changed, and no finished task is known to have written the
-        file.
+        A file is not delivered if it no longer exists. Nor is it delivered if a task removed a file
+        of that name after this file last changed. The second rule does not apply if a finished task
+        is known to have written this file.
         """
         call, held = self._own.get(name, (0, False))
         try:

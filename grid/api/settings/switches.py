@@ -1,13 +1,13 @@
-"""Passes on to tasks the library options that affect results, such as PyTorch's default dtype.
+"""Passes library options on to tasks if they affect results, as PyTorch's default dtype does.
 
-Each such option is called a switch. `process.py` treats all switches together as one setting, which
-is sent with a function by the process that submits it (the caller). The worker that runs the
-function applies the setting.
+Each such option is called a switch. `process.py` treats all switches together as one setting. The
+process that submits a function (the caller) sends this setting along with the function. The worker
+that runs the function applies the setting.
 
 Changes to most settings are detected by patching their setters. That isn't possible for switches,
 because compilers such as PyTorch's recognize the setters by identity and would not recognize a
-wrapper. Once a script has imported one of the libraries, that library's switches are therefore read
-whenever the script submits tasks.
+wrapper. The switches of all imported libraries are therefore read whenever the script submits
+tasks.
 
 A worker resets only the switches that it has set for a caller. Any other switch may have been set
 by a package during its import. A package is imported only once, so resetting such a switch would

@@ -107,9 +107,9 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # A machine with which contact was lost is shown as "gone", unless it has just answered.
-            # If such a machine has no row yet and another row has its name, it is left out, because
-            # it has probably rejoined with a new identity.
+            # A machine that we have lost contact with is shown as "gone", unless it has just
+            # answered. Such a machine is left out if it has no row yet and another row has its
+            # name. It has then probably rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"
                 if peer in rows
@@ -156,8 +156,10 @@ class GridCommands:
         }
 
     async def trust(self, call: Call) -> Any:
-        """Add the machines in the request's parameter "peers" to the trust list, or remove them if
-        the parameter "drop" is set. Return the resulting list.
+        """Change the trust list, and return the resulting list.
+
+        The request's parameter "peers" names the machines to add. If the parameter "drop" is set,
+        those machines are removed instead.
         """
         words = [str(word) for word in call.params["peers"]]
         if call.params.get("drop"):

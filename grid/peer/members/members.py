@@ -3,10 +3,11 @@
 A revocation is a signed statement in the roster, the list of membership statements that all peers
 share. When the roster changes, this module reacts as follows:
 
-- Connections to a revoked machine are closed. Each job that the machine submitted is cancelled by
-  the job's leader (the peer that runs its script), or by the next peer that takes the job over.
-- Jobs that other machines submitted treat the revoked machine as if it had crashed. If the machine
-  stored a replica of a job's log, the signatures that it made as a replica remain valid.
+- Connections to a revoked machine are closed.
+- The revoked machine's jobs are cancelled. A job's leader (the peer that runs its script) cancels
+  it. Otherwise the next peer that takes the job over does so.
+- Other machines' jobs treat the revoked machine as if it had crashed. If the machine stored a
+  replica of a job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
   revocation, and never merely because another peer refuses its connection.
 """

@@ -222,9 +222,9 @@ class JobState:
     def _void(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
-        A segment holds the arguments of consecutive tasks, so it may extend beyond [lo, hi). The
-        arguments and results of such a segment's tasks outside [lo, hi) move to the stage's
-        `left_segments` and `left_results`, where a replay can still find them.
+        A segment holds the arguments of consecutive tasks, so it may also have tasks outside [lo,
+        hi). The arguments and results of those tasks move to the stage's `left_segments` and
+        `left_results`. A replay can still find them there.
         """
         for table in (stage.left_segments, stage.left_results):
             if table is not None:
@@ -311,10 +311,10 @@ class JobState:
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
-        There is one exception, in stages whose results get turns. A `turn` of zero or more means
-        that the event being applied repeats a result which the script received before the task was
-        cancelled. For such an event, this method also returns the cancelled tasks, and removes
-        their mark of cancellation.
+        There is one exception, in stages whose results get turns. If `turn` is zero or more, the
+        current event repeats a result. The script received that result before the task was
+        cancelled. For such an event, this method also returns the cancelled tasks, and stops
+        marking them as cancelled.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)

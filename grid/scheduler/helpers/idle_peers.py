@@ -51,8 +51,9 @@ class IdlePeers:
 
     @property
     def pause_ms(self) -> int:
-        """The pause that each idle peer should make between its requests, so that the requests of
-        all idle peers together stay within `THIEVES_PER_S_MAX`.
+        """The pause that each idle peer should make between its requests.
+
+        It keeps the total request rate of all idle peers within `THIEVES_PER_S_MAX`.
         """
         return 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
 

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Members:
-    """The facts about the grid's members that verification needs from the leader's peer."""
+    """The facts that verification needs about the grid's members. The leader supplies them."""
 
     identity: Identity
     """The leader's identity, with which it signs its own results."""
@@ -355,7 +355,7 @@ class Verifier:
         """Close the ballots that are not needed any more, and replace checkers that are late or
         gone.
 
-        Call this once per heartbeat.
+        A checker is a peer that was asked to run a task again. Call this method once per heartbeat.
         """
         ledger, trust = self._scheduler.ledger, self.account.trust
         trust.quarantined += [

@@ -26,7 +26,7 @@ from grid.ipc import wire
 from grid.platform import processes
 
 PRINT_FLUSH_BYTES: Final = 8 << 10
-"""The amount of buffered stderr at which it is sent."""
+"""Buffered stderr output is sent once it reaches this size."""
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
 """The maximum amount of output that is copied for one task. More would drown out the other tasks'
 output.
@@ -286,7 +286,7 @@ class _Raw(io.BufferedIOBase):
 
 
 def errors_of(fd: int) -> str:
-    """Return the error handler for encoding that Python would choose for this standard stream."""
+    """Return the `errors` argument that Python would use to encode this standard stream."""
     chosen = os.environ.get("PYTHONIOENCODING", "").partition(":")[2]
     locale = os.environ.get("LC_ALL") or os.environ.get("LC_CTYPE") or os.environ.get("LANG") or "C"
     if fd == 2:

@@ -8,8 +8,8 @@ can't know in advance how much work each of them should get.
 announcements. When it has free slots (units of capacity), it sends a `Steal` request to a job's
 leader. The answer is either a grant, which is a signed list of tasks, or `Nothing`. A leader that
 has nothing left names other peers that may still have queued tasks, and the peer asks those next. A
-peer that has received tasks asks for more shortly before its queue runs dry, so that it stays busy
-while it waits for the answer. Faster peers therefore simply ask more often.
+peer sends its next request shortly before its queue runs dry. That way it stays busy while it waits
+for the answer. Faster peers therefore simply ask more often.
 
 **The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
 ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
@@ -82,10 +82,10 @@ GRANT_AGE_S_MAX = 1.0
 run its tasks while this peer is still downloading files or packages.
 """
 RETRY_LIMIT_S = 4.0
-"""The first pause before a job is tried again after it has exceeded a resource limit on this
-machine. If no other machine takes the task that exceeded the limit, the task must be tried four
-times here before it fails for good. The pause is short so that the user does not wait long for that
-failure.
+"""The first pause after a job has exceeded a resource limit on this machine.
+
+Another machine may take the task that exceeded the limit. If none does, the task fails for good
+only after four tries here. The pause is short so that the user does not wait long for that failure.
 """
 RETRY_S_MIN = 30.0
 """The first pause after a job has failed to run on this machine for any other reason."""
@@ -168,8 +168,10 @@ class Helper:
         self._retired: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._unfit_reported_to: dict[JobId, tuple[PeerId, bytes, int]] = {}
-        """For each job that can't run here, the leader that was last notified of that. A leader is
-        identified by its peer, its branch (its history of the job) and its epoch (its term).
+        """For each job that can't run here, the leader that was last notified of that.
+
+        A leader is identified by (peer, branch, epoch). The branch names the leader's version of
+        the job's history, and the epoch is its term of office.
         """
         self._rng = rng
         self._policy = StealPolicy(rng)
@@ -282,9 +284,7 @@ class Helper:
         return helped.collected
 
     def resume(self, job: JobId) -> None:
-        """Help with a job again, because this peer has stopped leading it and it is still
-        running.
-        """
+        """Help with a running job again, after this peer has stopped leading it."""
         self._retired.discard(job)
         entry = self._board.get(job)
         if entry is not None:

@@ -1,6 +1,6 @@
 """Turns one snapshot of an Iceberg table into a list of Parquet files for a SQL query.
 
-The table is read from its folder, without a catalog. A task reads its metadata with PyIceberg.
+The table is read from its folder, without a catalog. A task reads the metadata with PyIceberg.
 
 Iceberg identifies columns by id, whereas our queries match them by name. A data file is queried as
 it is only if matching by name gives the right rows. Otherwise a task first rewrites the file with
