@@ -1,7 +1,7 @@
 """Implements `grid run`, which runs a script on this machine with the packages that it declares.
 
-The command is for users who installed peergrid as a standalone tool, and whose own `python`
-therefore can't import `grid`.
+The command is for users who installed peergrid as a standalone tool. Their own `python` can't
+import `grid`.
 
 The declared packages are installed into a cached environment, in the same way as on the grid's
 machines. The script runs in a small virtual environment that finds those packages first, and then
@@ -52,8 +52,9 @@ def run(
 
 
 def python_for(script: Path, texts: list[str]) -> str:
-    """Return the path of an interpreter that has the script's declared packages and the further
-    requirements in `texts`.
+    """Return the path of an interpreter that has the script's declared packages.
+
+    `texts` lists further requirements to install.
 
     Raises PackError if the script or its requirements are invalid, and Failure if the packages
     can't be installed.

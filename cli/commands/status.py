@@ -66,7 +66,7 @@ def _watch_on_screen(client: Client) -> None:
 
 
 class Rate:
-    """Measures the tasks that finish per second, over the last five status replies."""
+    """Measures how many tasks finish per second, over the last five status replies."""
 
     def __init__(self) -> None:
         self._samples: list[tuple[float, dict[str, int]]] = []

@@ -1,15 +1,15 @@
 """Works out which member invited which, and therefore which members a revocation also removes.
 
-Revoking a key breaks every certificate chain that contains it, so the members that the key's holder
-invited would lose their membership too. A revocation therefore lists the members to keep.
+Revoking a key breaks every certificate chain that contains it. Everyone who was invited by the
+key's holder would thus lose their membership too. A revocation therefore lists the members to keep.
 `machines` builds the graph of invitations, and `plan` computes that list when an admin revokes a
 member.
 
 A member that may invite can sign a certificate for any key, without the consent of the key's
 holder. A certificate alone therefore does not prove who invited a machine. Only evidence from the
 machine itself counts: the join request that it signed, or the chain that it presented in a
-handshake. Otherwise a hostile member could get innocent machines removed: it would certify their
-keys, and its own revocation would then remove them too.
+handshake. Otherwise a hostile member could get innocent machines removed by certifying their keys.
+Revoking the hostile member would then remove those machines too.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ class Machine:
     chains: list[Chain] = field(default_factory=list)
     """The machine's own certificate chains."""
     sponsors: list[Chain] = field(default_factory=list)
-    """The chains on whose authority the machine was admitted, such as its inviter's."""
+    """The certificate chains that authorised the machine's admission, such as its inviter's
+    chain.
+    """
     invited: bool = False
     """True if a recorded admission shows that the machine used an invite."""
 
@@ -55,7 +57,7 @@ class Plan:
 def machines(roster: Roster, met: Iterable[tuple[str, Chain]]) -> dict[bytes, Machine]:
     """Return all known machines by public key.
 
-    `met` gives the name and the chain that each peer presented in a handshake.
+    `met` gives each peer's name and chain, as presented in a handshake.
     """
     found: dict[bytes, Machine] = {}
     claims: set[Claim] = set()
@@ -120,7 +122,10 @@ def plan(
 
 
 def _below(keys: list[bytes], above: Mapping[bytes, list[Chain]]) -> set[bytes]:
-    """Return the keys whose chains in `above` depend on `keys`, directly or indirectly."""
+    """Return the keys that depend on `keys`, directly or indirectly.
+
+    `above` maps each key to certificate chains. A key depends on every key in its chains.
+    """
     children = defaultdict(list)
     for key, chains in above.items():
         for chain in chains:

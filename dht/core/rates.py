@@ -16,7 +16,7 @@ full bucket. Callers therefore also need an overall limit that covers all sender
 
 
 class Buckets:
-    """Named token buckets, each of which holds up to `burst` tokens and gains `per_s` a second.
+    """A set of token buckets, by name. Each holds up to `burst` tokens and gains `per_s` a second.
 
     Instead of a token count, each bucket stores the time at which it will be full again.
     """

@@ -1,4 +1,4 @@
-"""The Kademlia routing table, which holds this peer's contacts in buckets by ranges of ids.
+"""The Kademlia routing table, which holds this peer's contacts. Each bucket covers a range of ids.
 
 The classes extend those of the `kademlia` package, with these guarantees:
 

@@ -279,8 +279,7 @@ class _Entry:
         """Return whether a call with these arguments needs a new stage.
 
         A new stage is needed if this stage is closed. It is also needed if the function has changed
-        since this stage was opened, or if the process has changed in a way that the task could
-        observe.
+        since this stage was opened. A change to the process counts too, if a task could observe it.
         """
         captures, stage = self.captures, self.stage
         if captures is None or stage.over or stage.total is not None or stage.classes_changed():
@@ -297,7 +296,9 @@ class _Entry:
 
 
 class OpenFunctions:
-    """The functions of a session whose stages accept further submitted calls."""
+    """Tracks which of a session's functions have an open stage. An open stage accepts more
+    calls.
+    """
 
     def __init__(self) -> None:
         # The lock is reentrant, because pickling a function runs user code that may make calls.

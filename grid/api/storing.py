@@ -24,8 +24,9 @@ from grid.api.session.current import current
 from grid.ipc import wire
 
 DISCARDS_MAX = 256
-"""The largest number of blobs in one `Discard` message to the peer. This also limits the size of
-the message that the peer forwards to other peers, and of the entry in the job's log.
+"""The largest number of blobs in one `Discard` message to the peer. The peer forwards the message
+to other peers and records it in the job's log. The limit therefore also applies to the forwarded
+message and the log entry.
 """
 
 

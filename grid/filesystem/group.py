@@ -14,8 +14,8 @@ from its copy. This is called a branch, and each group's log is called a history
 provisional until most of the old voters answer again (see `keepers.py`).
 
 Merging: when two histories meet, `Standing.rank` decides which one continues. Each replica of the
-other history stops, has its files merged into the winner, and only then deletes its own log. The
-invariant is that no acknowledged change is lost.
+losing history stops and sends its files to the winner. It deletes its own log only after the winner
+has merged them. The invariant is that no acknowledged change is lost.
 
 For example, a laptop leaves the office with one of three replicas. It opens a branch and writes a
 file. Back in the office, its survey finds the original history, which ranks higher. The laptop
@@ -70,8 +70,8 @@ SURVEY_INTERVAL_S: Final = 2.0
 CHANGING_S: Final = 0.05
 """The shorter interval between the leader's surveys while it is changing the group's members."""
 ALONE_S: Final = 15.0
-"""The time without a leader before a branch is opened, not counting time when the machine is
-suspended. It is longer than an election, a peer's restart or a laptop's reconnection takes.
+"""A branch is opened after this long without a leader. Time while the machine is suspended doesn't
+count. An election, a peer's restart and a laptop's reconnection all take less time.
 """
 SILENT_S: Final = 10.0
 """A member that has not answered for this long may be removed from the group. A peer that merely
@@ -111,7 +111,9 @@ class Group:
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
-        """Wrap `operation` in an event whose random id lets the catalogue recognise a retry."""
+        """Wrap `operation` in an event with a random id. The id lets the catalogue recognise a
+        retry.
+        """
         return Event(self._rng.randbytes(12), operation)
 
     def wake(self) -> None:
@@ -151,7 +153,7 @@ class Group:
             self.wake()
 
     def down(self, peer: PeerId) -> None:
-        """Handle a broken connection, which starts an early election if `peer` was the leader."""
+        """Handle a broken connection. If `peer` was the leader, start an early election."""
         if (
             self.replica is not None
             and (leader := self.replica.raft.leader) is not None
@@ -236,7 +238,7 @@ class Group:
             if replica.history != history:
                 return None
             # A replica with a higher term would ignore this leader. The replica can join only by
-            # starting again with an empty log, which is safe only if the group has already removed
+            # starting again with an empty log. That is safe only if the group has already removed
             # the old replica.
             if replica.raft.term > term:
                 if not await self._is_replaced(replica):
@@ -339,8 +341,8 @@ class Group:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
         standings = witnesses.believed(statuses, self._peers.may_submit)
-        # `standings` omits the leaders whose claim to lead is not credible, and their followers.
-        # `doubted` is true if the local replica was omitted.
+        # `standings` omits any leader that is not credible, together with its followers. `doubted`
+        # is true if the local replica was omitted.
         best, doubted = (
             witnesses.best_leader(standings),
             all(each.node != mine.node for each in standings),
@@ -475,7 +477,10 @@ async def _repair_members(
 def _member_to_remove(
     replica: CatalogueReplica, statuses: dict[PeerId, Status], has_spare: bool
 ) -> NodeId | None:
-    """Return a member whose peer is leaving the grid, or a silent member that the group can spare.
+    """Return a member to remove from the group, or None.
+
+    A member is removed if its peer is leaving the grid. A silent member is removed if the group can
+    spare it.
 
     A silent voter may come back with its log intact. It is therefore removed only in these cases:
 

@@ -232,7 +232,9 @@ def is_row(row: Any) -> bool:
 
 
 def _check_plain(value: Any, depth: int = 0) -> None:
-    """Raise ValueError for values that Python parses, but msgpack or other JSON parsers reject."""
+    """Raise ValueError if msgpack or a JSON parser stricter than Python's would reject the
+    value.
+    """
     if isinstance(value, list | dict):
         if depth >= DEPTH_MAX:
             raise ValueError(f"it is nested too deeply (more than {DEPTH_MAX} levels)")

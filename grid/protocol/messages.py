@@ -56,7 +56,8 @@ Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 
 
 class Announcement(Message, tag=1, frozen=True):
-    """A leader's signed report of its job's state, which it repeats regularly until the job ends.
+    """A leader's signed report of its job's state. The leader repeats it regularly until the job
+    ends.
 
     Each peer forwards a new announcement once, so that the whole grid learns of the job. Within one
     branch, a higher (epoch, version) replaces a lower one. See
@@ -90,8 +91,8 @@ class Announcement(Message, tag=1, frozen=True):
     them if it knows none of the signers in `proof`.
     """
     leaders: Annotated[tuple[Leadership, ...], msgspec.Meta(max_length=LEADERS_MAX)] = ()
-    """The leaders that the job's log has recorded. Grants that earlier leaders signed stay
-    valid.
+    """The leaders that the job's log has recorded. A grant stays valid even if an earlier leader
+    signed it.
     """
 
 
@@ -131,8 +132,8 @@ class Steal(Message, tag=10, frozen=True):
     tags: tuple[str, ...] = ()
     """The labels of the sender's machine, such as "gpu", which tasks may require."""
     known_stages: Ranges = ()
-    """The stages whose declarations (the leader's signed descriptions) the sender already has, so
-    that the reply can omit those declarations.
+    """The sender already has the declarations of these stages, so the reply can omit them. A
+    declaration is the leader's signed description of a stage.
     """
     holds: tuple[bytes, ...] = ()
     """Unused. It remains so that the later fields keep their positions."""
@@ -150,8 +151,8 @@ class Give(Message, tag=11, frozen=True):
     grant: Signed
     """The signed `Grant`, which lists the tasks and the hashes of their arguments."""
     declarations: tuple[Signed, ...]
-    """The leader's signed `Declaration` of each granted stage that the receiver doesn't know
-    yet.
+    """The leader's signed `Declaration` of each stage in the grant. Stages are omitted if the
+    receiver already knows them.
     """
     functions: tuple[tuple[bytes, bytes], ...]
     """The hash and pickle of each small function. The receiver downloads larger ones."""
@@ -229,7 +230,9 @@ class GrantTaken(Message, tag=13, frozen=True):
 
 
 class Poke(Message, tag=14, frozen=True):
-    """Notifies a peer whose `Steal` was answered with `Nothing` that the sender has tasks again."""
+    """Tells a peer that the sender has tasks again. The sender had answered that peer's `Steal`
+    with `Nothing`.
+    """
 
     job: bytes
 
@@ -459,7 +462,7 @@ class Holders(Message, tag=47, frozen=True):
 
 
 class Renew(Message, tag=44, frozen=True):
-    """A member's request for a new certificate, which shortens its chain of certificates.
+    """A member's request for a new certificate, in order to get a shorter certificate chain.
 
     The new chain extends the receiver's chain, so the request goes to a peer whose chain is short.
 
@@ -548,9 +551,7 @@ class Mail(Message, tag=52, frozen=True):
 
 
 class Dismissed(Message, tag=53, frozen=True):
-    """The leader's notice to a replica that it was removed from the Raft group and may be
-    deleted.
-    """
+    """The leader's notice that a replica was removed from the Raft group and can be deleted."""
 
     job: bytes
     branch: bytes
@@ -579,8 +580,8 @@ class Surveyed(Message, tag=55, frozen=True):
 
     incarnation: int
     """The incarnation from the request if it is correct, 1 if it is wrong, and 0 if the sender has
-    no usable replica. The reply never reveals an incarnation that the requester didn't know,
-    because any peer that knows a replica's incarnation can write to that replica.
+    no usable replica. The reply never tells the requester an unknown incarnation. Knowing an
+    incarnation is enough to write to that replica.
     """
     term: int = 0
     """The replica's current Raft term."""
@@ -601,8 +602,8 @@ class Surveyed(Message, tag=55, frozen=True):
     leader: bytes = b""
     """The id of the leader that the replica follows, or b""."""
     steady: bool = False
-    """True if the job is running normally on this branch. It is False if the branch has recently
-    had no leader for so long that its replicas could have started a new branch.
+    """True if the job is running normally on this branch. It is False after a recent period without
+    a leader, if that period was long enough to start a new branch.
     """
 
 
@@ -646,8 +647,7 @@ class Prepared(Message, tag=63, frozen=True):
 
 
 class Fetching(Message, tag=60, frozen=True):
-    """A request by which a peer that is downloading a blob looks for more sources. The reply is
-    `Chunks`.
+    """A request for more sources of a blob that the sender is downloading. The reply is `Chunks`.
 
     Peers that download the same blob exchange its chunks among themselves, as in BitTorrent.
     """

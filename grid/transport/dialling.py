@@ -48,8 +48,8 @@ async def open_stream(network: Network, address: Address) -> HalfCloseableStream
 class AddressBook:
     """The recent addresses of other peers.
 
-    The book never forgets a peer for which the function `held` returns true. It also remembers the
-    `ADDRESSES_KNOWN_MAX` other peers whose addresses it learned most recently.
+    The book never forgets a peer for which the function `held` returns true. It also remembers up
+    to `ADDRESSES_KNOWN_MAX` other peers, and prefers the most recently updated ones.
     """
 
     def __init__(self, held: Callable[[PeerId], bool] = lambda peer: False) -> None:
@@ -166,8 +166,8 @@ class Dialler:
 def brief(error: BaseException) -> str:
     """Return a short description of `error`.
 
-    For trio's generic error that all connection attempts failed, describe the first attempt's
-    error.
+    trio raises a generic error when all connection attempts fail. In that case, describe the first
+    attempt's error.
     """
     cause = error.__cause__
     if isinstance(error, OSError) and error.strerror is None and cause is not None:

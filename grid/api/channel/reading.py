@@ -5,24 +5,24 @@ which is the grid's daemon on this machine. We call that socket the channel. The
 calls and the replies to all requests arrive on it. The process's `Session` owns the channel and one
 `Reading`.
 
-The problem. Any of the user's threads may make calls, which means submitting tasks to the grid, and
-wait for their results. The user's code also runs in unexpected places: in the callbacks of futures,
-and during unpickling. Suppose that the thread that reads the channel also ran callbacks. A callback
+The problem. Any of the user's threads may make calls and wait for their results. A call submits a
+task to the grid. The user's code also runs in unexpected places: in the callbacks of futures, and
+during unpickling. Suppose that the thread that reads the channel also ran callbacks. A callback
 that calls `grid.submit(f).result()` would then wait for a message that only its own thread could
 read. Unpickling has the same problem, because it may fetch a stored object from the peer.
 
 The approach. Each thread has one of three roles:
 
-- The reader takes messages from the channel and stores each one with the request or the stage (a
-  group of calls, such as one `grid.map`) that it belongs to. Results are stored as bytes. Only one
-  thread at a time is the reader.
+- The reader takes messages from the channel and stores each one with its request or stage. A stage
+  is a group of calls, such as one `grid.map`. Results are stored as bytes. Only one thread at a
+  time is the reader.
 - The callback thread runs the callbacks of futures, one after the other (`callbacks.py`).
 - Client threads pickle and send their own calls, sleep until the reader has stored the answer, and
   then unpickle it. All other threads are clients, and so is the callback thread.
 
-The invariant. The reader never runs the user's code. It also never waits for a reply from the peer,
-or for a lock whose holder might wait for one. The reader therefore always makes progress and is
-never re-entered, and no client can keep another client from its answer.
+The invariant. The reader never runs the user's code. It also never waits for a reply from the peer.
+Nor does it wait for a lock if the lock's holder might wait for a reply. The reader therefore always
+makes progress and is never re-entered, and no client can keep another client from its answer.
 
 An example. The main thread waits in `a.result()`, and `a` has a callback that calls `b.result()`.
 The reader stores the result of `a`, queues the callback and goes on reading. The callback thread
@@ -55,8 +55,8 @@ from grid.ipc import frames
 from grid.ipc.channel import Channel, ChannelClosed
 
 PUMP_STEP_S = 0.05
-"""The interval at which a pumping thread checks its wait condition, which another thread may have
-made true.
+"""The interval at which a pumping thread checks its wait condition. Another thread may have made
+the condition true.
 """
 IDLE_STEP_S = 1.0
 """The interval at which an idle worker checks whether a reader thread has been started."""
@@ -81,8 +81,8 @@ class Reading:
     messages.
 
     `take` is called with each message and its body, and must store them without blocking. `slot` is
-    given only in a worker. It represents the CPU capacity that the running task occupies, which
-    other tasks may use while this task waits.
+    given only in a worker. It represents the running task's CPU capacity. Other tasks may use that
+    capacity while the task waits.
     """
 
     def __init__(

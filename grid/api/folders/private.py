@@ -1,4 +1,4 @@
-"""Sends the files that tasks leave in a sandbox's /tmp and home to the job's script.
+"""Sends files from a sandbox's /tmp and home to the job's script, if tasks leave them there.
 
 The problem. A job runs in one sandbox on each machine. The sandbox has its own /tmp, /var/tmp and
 home, called its private folders, and they are deleted when the job ends. Scripts often write real
@@ -10,8 +10,9 @@ The approach. After a task, the worker looks at the private files that have chan
 their new bytes to the task's result. The script's process reassembles the files (`leftovers.py`).
 The workers of a sandbox coordinate through a shared journal file, which numbers the versions of
 each file and counts the bytes that have been sent. A task "holds" a file when it opens the file for
-writing or names it in a command line, and it holds a folder that it creates (`tmp_hooks.py`). A
-hold is a lock that other workers can see, and it lasts until the task's files are collected.
+writing or names it in a command line. A task also holds each folder that it creates
+(`tmp_hooks.py`). A hold is a lock that other workers can see, and it lasts until the task's files
+are collected.
 
 The invariant. Each result accounts for all bytes that its task may have written. It therefore
 includes every file that changed while the task ran, except files that another task holds, directly
@@ -29,8 +30,9 @@ Further rules:
   that the script knows what is missing.
 - A task reports the files that it has removed. An interrupted run of the same task may have left
   those files behind in another sandbox, and the script needs to know that they are obsolete.
-- Libraries' own files are not returned. These are the well-known caches, and hidden folders (whose
-  names start with a dot) that the job's own code has never mentioned in a path.
+- Libraries' own files are not returned. These include the well-known caches. They also include
+  hidden folders (names that start with a dot), unless the job's own code has mentioned them in a
+  path.
 """
 
 from __future__ import annotations
@@ -60,8 +62,8 @@ of the remaining allowance, so that smaller files still fit afterwards.
 SMALL_BYTES: Final = 4 << 10
 """The size up to which a file is always sent in full, without counting against any limit."""
 REPEATED_BYTES_MAX: Final = 1 << 30
-"""The limit on the bytes that one sandbox sends again after an earlier result has included them.
-Without a limit, a shared file would be sent once for each worker.
+"""The total number of repeated bytes that one sandbox may send. A byte is repeated if an earlier
+result has included it. Without a limit, a shared file would be sent once for each worker.
 """
 HELD_MAX: Final = 1000
 """The maximum number of paths that one task can hold. The kernel keeps locks in a list, so locking
@@ -106,8 +108,8 @@ class Version(NamedTuple):
     changed_ns: int = 0
     """The modification time, even if `time_ns` is -1."""
     held: bool = False
-    """True if the task that held the file has finished, so the file isn't a running task's scratch
-    file.
+    """True if a task held the file and has finished. The file is then not the scratch file of a
+    running task.
     """
 
 
@@ -185,9 +187,10 @@ class Private:
 class Journal:
     """One worker's access to the journal that all workers of a sandbox share.
 
-    Each line of the journal is a JSON list with a file's path, the new and the repeated bytes that
-    were sent, and the fields of its `Version`. A lock on byte 0 of the journal serializes access. A
-    task holds a path by locking the byte whose offset is derived from the path's hash.
+    Each line of the journal is a JSON list with a file's path, two byte counts, and the fields of
+    the file's `Version`. The counts say how many new and how many repeated bytes were sent. A lock
+    on byte 0 of the journal serializes access. A task holds a path by locking one byte of the
+    journal. The path's hash determines that byte's offset.
     """
 
     def __init__(self, private: Private, watch: Watch) -> None:
@@ -326,8 +329,8 @@ class Journal:
         return False
 
     def _catch_up(self) -> None:
-        """Read the journal's new lines, and subtract the bytes that they report as sent from the
-        sandbox's allowances.
+        """Read the journal's new lines, and charge their byte counts to the sandbox's
+        allowances.
         """
         data = os.pread(self._fd, os.fstat(self._fd).st_size - self._read, self._read)
         self._read += len(data)
@@ -374,7 +377,9 @@ class Journal:
         )
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
-        """Return the file's current version, and the bytes at its end that no result has included.
+        """Return the file's current version and its new bytes.
+
+        The new bytes are at the end of the file, and no result has included them yet.
 
         The version is `old` itself if the file hasn't changed. The bytes are empty if they exceed
         the allowance.

@@ -1,4 +1,4 @@
-"""Preserves the identity of a class that is pickled by value, which means with its code.
+"""Preserves the identity of a class that is pickled by value. Such a pickle holds the class's code.
 
 A worker can't import a class that the user's script defines, so it builds a copy from the pickle.
 When a task returns an instance, the script expects `isinstance(result, Point)` to hold for its
@@ -34,7 +34,7 @@ _names_lock = threading.Lock()
 _own: weakref.WeakSet[Any] = weakref.WeakSet()
 """The classes that were defined in this process. Loading a pickle never modifies them."""
 _contents: weakref.WeakKeyDictionary[type, bytes] = weakref.WeakKeyDictionary()
-"""For each loaded class, the key (a hash) of the pickle from which its attributes were last set."""
+"""Maps each loaded class to the key (a hash) of the pickle that last set its attributes."""
 
 
 def set_namespace(namespace: str) -> None:
@@ -74,11 +74,13 @@ def identify(thing: Any) -> str:
 
 
 class _Loading(threading.local):
-    """The per-thread context for the functions below, which pickles call while they are loaded."""
+    """The per-thread context for the functions below. A pickle calls them while it is being
+    loaded.
+    """
 
     classes: Mapping[bytes, tuple[str, bytes]] = {}
-    """The classes in the segment (a batch of pickled values) that is being loaded. Each class's
-    key, which is a hash, maps to the class's identifier and pickle.
+    """The classes in the segment (a batch of pickled values) that is being loaded. This maps the
+    key (a hash) of each class to its identifier and pickle.
     """
     states: dict[type, list[Any]] | None = None
     """The class states that the current pickle contains, by class. They are collected only while

@@ -2,8 +2,9 @@
 
 After a script's last line, Python waits for its other threads, runs its exit handlers, and flushes
 its streams. The threads and handlers may still use the grid. Exit handlers run in reverse order of
-registration, so the handler that `import grid` registers runs after the script's own. That handler
-calls `finish`, both in a plain `python job.py` and in a script that was started with `grid submit`.
+registration. `import grid` registers its handler before the script does, so the grid's handler runs
+later. That handler calls `finish`, both in a plain `python job.py` and in a script that was started
+with `grid submit`.
 
 If `finish` is interrupted or fails, calls or files may be lost, so the process exits with status
 120.
@@ -57,8 +58,8 @@ def _keep_modules() -> None:
 
     At exit, Python clears the globals only of modules that are still alive. If something else
     refers to a module's dictionary of globals, that dictionary can outlive the module and is never
-    cleared. We therefore store a reference to each of the user's modules in that module's own
-    dictionary, so that the module lives as long as the dictionary does.
+    cleared. We therefore make each of the user's modules refer to itself from its own dictionary.
+    The module then lives as long as the dictionary does.
     """
     for name, module in list(sys.modules.items()):
         # Checking a module's path raises OSError if the script has removed its working folder.
@@ -80,7 +81,7 @@ def _fail() -> None:
 
 
 class _Unflushable:
-    """A wrapper of a stream that fails when the exiting interpreter flushes it."""
+    """Wraps a stream, and makes the interpreter's final flush fail."""
 
     def __init__(self, stream: Any) -> None:
         self._stream = stream

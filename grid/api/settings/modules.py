@@ -34,14 +34,14 @@ from grid.api import patches
 from grid.api.pickling.module_origin import is_own
 
 QUICK_BYTES_MAX = 16 << 10
-"""The largest pickled size of a value that is checked at every submit, which takes about 50 µs.
+"""Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
 
 Larger values are checked only when a function is sent. If the function refers to such a value
 directly, `grid.api.analysis.captures` watches the value as well.
 """
 VALUE_BYTES_MAX = 4 << 20
-"""The largest pickled size of a value that is checked for mutation at all. Pickling such a value
-adds about 30 ms to the module's import.
+"""Values that pickle to more than this size are never checked for mutation. Pickling a value of
+this size adds about 30 ms to the module's import.
 """
 _CONSTANT = frozenset(
     {
@@ -183,8 +183,8 @@ class Modules:
         self._sources: dict[str, bytes] = {}
         """The source code of each module that a worker's current caller has reloaded."""
         self._originals: dict[str, dict[str, Any]] = {}
-        """The attributes that each module had in this worker before a caller's source code was run
-        in that module.
+        """The original attributes of each module in this worker. They are saved before a caller's
+        source code runs in the module.
         """
 
     def note(self, module: types.ModuleType) -> None:
@@ -323,7 +323,7 @@ class Modules:
 MODULES = Modules()
 
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
-"""The modules that the grid needs, and whose functions scripts often replace. An example is
+"""The grid needs these modules, but scripts often replace functions in them. An example is
 `time.time = lambda: 0`.
 """
 
@@ -331,8 +331,8 @@ _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 def watch(imported: Callable[[types.ModuleType], None]) -> None:
     """Patch the import system to call `MODULES.note` and `imported` after each module's import.
 
-    Both are also called for the modules that are already loaded. The patch gives the grid's own
-    modules private copies of the builtins and of the modules in `_USED`, so that a script's
+    Both are also called for the modules that are already loaded. The patch also copies the builtins
+    and the modules in `_USED`. The grid's own modules use these private copies, so a script's
     monkeypatching doesn't affect the grid.
     """
     execute = SourceFileLoader.exec_module

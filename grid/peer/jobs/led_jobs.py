@@ -70,7 +70,9 @@ class LedJobs:
     candidates: Candidates
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Create, but do not start, a run of the job whose Raft log this peer leads in `term`."""
+        """Create a run of the job, but do not start it. This peer leads the job's Raft log in
+        `term`.
+        """
         run = ReplicatedRun(
             replica.job, replica.spec, self.services, self.connect, term, replica, output
         )

@@ -1,7 +1,7 @@
 """Upgrades a peer's home (its data folder) from an earlier release's format to the current one.
 
-`migrate` runs before the peer starts. One number, in the home's file `format`, is the version of
-everything that the home stores. To change what is stored, raise `FORMAT` in `grid/peer/home.py` and
+`migrate` runs before the peer starts. The home's file `format` holds one version number, which
+covers everything in the home. To change what is stored, raise `FORMAT` in `grid/peer/home.py` and
 add a step to `STEPS`.
 
 Homes of formats 1 and 2 have no `format` file. They may even mix both formats, because the release

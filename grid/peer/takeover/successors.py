@@ -1,17 +1,17 @@
 """Searches for another machine that can take a job over.
 
 A job's leader is the peer that runs its script. The leader searches if it can't start the job.
-`grid submit -d`, which leaves a job running in the background, also searches before it lets
+`grid submit -d` leaves a job running in the background. That command also searches before it lets
 the user switch the machine off. A search repeatedly asks other peers to prepare the job (see
 `grid.peer.takeover.readiness`) until one is ready.
 
-Only a *voter*, which is a voting member of the job's Raft group, can become the leader, so the
+A *voter* is a voting member of the job's Raft group. Only a voter can become the leader, so the
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
 are asked too. An outsider that is ready is then recruited as a voter.
 
-A peer of an older release, without the feature `PREPARE`, can't be asked. Its readiness is inferred
-from whether it has run tasks of the job or has reported that it can't. If it has done neither, it
-counts as *untested*.
+A peer of an older release lacks the feature `PREPARE`, so it can't be asked. It counts as ready if
+it has run tasks of the job. It counts as unable if it has reported that it can't run them. If it
+has done neither, it counts as *untested*.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ ANSWER_S: Final = 2.0
 prepares the job in the background.
 """
 SILENT_S: Final = 10.0
-"""The time for which a connected peer that doesn't answer is assumed to be preparing the job. The
+"""If a connected peer doesn't answer, we assume for this long that it is preparing the job. The
 peer may be busy, or may not have heard of the job yet.
 """
 OBSERVE_S: Final = limits.LEASE_S
@@ -68,7 +68,7 @@ a job's packages everywhere at once.
 RECRUIT_S: Final = 15.0
 """If a ready outsider has not become a voter in this time, the next ready outsider is tried."""
 WIDEN_S: Final = 30.0
-"""The interval at which a search that has run out of peers connects to more members of the grid."""
+"""If a search has run out of peers, it connects to more members of the grid at this interval."""
 REASONS_MAX: Final = 5
 """The user is shown at most this many different reasons why machines can't start a job."""
 
@@ -170,8 +170,9 @@ class Search:
             self._widened_s = trio.current_time()
 
     def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
-        """Return entries for `grid explain` that name the machines which are still preparing the
-        job or can't start it.
+        """Return entries for `grid explain` about the machines that are not ready.
+
+        Such a machine is still preparing the job, or can't start it.
 
         `own` is this machine's own answer, if it should be included.
         """

@@ -58,8 +58,8 @@ value is roughly the size of a job's state, which is what a snapshot holds. The 
 takes much more disk space, or much longer to load, than the state itself.
 """
 LOG_TRAIL_BYTES_MAX: Final = 1 << 20
-"""The maximum size of the entries that stay in memory although a snapshot covers them. They let a
-follower that is slightly behind catch up without downloading the snapshot.
+"""Some entries stay in memory although a snapshot covers them. This is their maximum total size.
+They let a follower that is slightly behind catch up without downloading the snapshot.
 """
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
 """The size of the chunks in which a snapshot is sent. Each chunk also acts as a heartbeat, and is

@@ -19,8 +19,8 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 
 FAVOUR_MAX: Final = 64.0
-"""The largest factor by which a peer prefers one holder over another with equally many tasks. With
-this value and 100 holders, a peer mostly asks the same ten.
+"""A peer prefers some holders even if all have equally many tasks. This is the largest factor of
+that preference. With this value and 100 holders, a peer mostly asks the same ten.
 """
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1
@@ -48,8 +48,8 @@ class Referrals:
         self._holders: dict[PeerId, int] = {}
         """The holders, each with the last 64 bits of its id."""
         self._named: dict[PeerId, tuple[float, int]] = {}
-        """Maps each holder that was recently a top recommendation to the time when that first
-        happened, and to the number of times that it has happened.
+        """The holders that were recently a top recommendation. Each entry has the time of the first
+        such recommendation, and the number of them.
         """
 
     def heard(self, peer: PeerId) -> None:

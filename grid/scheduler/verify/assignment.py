@@ -6,8 +6,8 @@ control which machine runs which task. It therefore hands out all tasks itself, 
 called grants.
 
 A check is a second run of a task on a peer that the `Validator` has chosen. A peer gets its checks
-before any new tasks, because finished results are waiting for those checks. A stage is the tasks of
-one `map` or one function.
+before any new tasks, because finished results are waiting for those checks. A stage is a group of
+tasks: those of one `map`, or the submitted calls of one function.
 """
 
 from __future__ import annotations

@@ -25,9 +25,9 @@ class Owners:
     def __init__(self, trusted: Container[bytes]) -> None:
         self._trusted = trusted
         self._counted: dict[bytes, bytes] = {}
-        """Maps each owner to the result that `of` first returned for one of that owner's machines.
-        All of the owner's machines get that result, so they count as one owner even if different
-        members invited them.
+        """Maps each owner to the owner that it counts as. The first result of `of` is reused for
+        all of an owner's machines. They thus count as one owner even if different members invited
+        them.
         """
 
     def of(self, chain: Chain) -> bytes:

@@ -29,8 +29,8 @@ from grid.storage.blobs.transfer import Read, Transfer
 from grid.transport.meter import Meter
 
 CHUNKS_IN_FLIGHT_MAX = 32
-"""The number of chunks (pieces of a blob) that all of a peer's downloads together may request at
-once. That many chunks take 32 MiB of memory.
+"""A peer may request this many chunks (pieces of a blob) at once, across all of its downloads. That
+many chunks take 32 MiB of memory.
 """
 
 LOOK_S = 2.0

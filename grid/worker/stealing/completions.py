@@ -84,8 +84,8 @@ class CompletionQueue:
         """Coroutines wait here for the leader's next acknowledgement."""
         self.last_exchange_s = trio.current_time()
         """The time from which the resend timeout is measured. It is reset when an acknowledgement
-        arrives, when batches are sent again, and when a new batch is sent while no other batch
-        awaits an acknowledgement.
+        arrives or batches are sent again. A new batch resets it too, unless another batch awaits an
+        acknowledgement.
         """
         self._data = data
         self._identity = identity
@@ -216,7 +216,8 @@ class CompletionQueue:
         return collected
 
     async def _repeat(self) -> _Batch:
-        """Merge batches that were sent to a previous leader into one new batch, as far as they fit.
+        """Make one new batch from as many old batches as fit. Old batches went to a previous
+        leader.
 
         The new leader waits for all of these results, so fewer batches make the takeover faster.
         """

@@ -31,7 +31,9 @@ def file_of(files: Files, path: str) -> grid.File:
 
 @contextlib.contextmanager
 def reading(place: Place) -> Iterator[Path]:
-    """Yield a scratch folder for a task, and turn the table library's exceptions into SqlError."""
+    """Yield a scratch folder for a task, and turn exceptions from Delta or Iceberg into
+    SqlError.
+    """
     with local.scratch() as folder:
         try:
             yield folder
