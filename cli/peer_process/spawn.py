@@ -35,9 +35,9 @@ def start_peer(
 
     The process's stdin and stdout are pipes, and its stderr goes to `log`.
     """
-    # The child must import this `cli` package, and not a user's module of the same name. The option
-    # -P therefore keeps the working folder off sys.path, and the program appends the folder that
-    # contains this package.
+    # The child must import this `cli` package, and not a user's module of the same name. We
+    # therefore pass -P, which keeps the working folder off sys.path. The child then appends this
+    # package's parent folder to sys.path.
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
     return subprocess.Popen(

@@ -95,8 +95,9 @@ def connect(
     - `network=True` lets tasks use the network. They then run only on machines that joined with
       `--allow-network`.
 
-    Raises `GridError` if no peer runs on this machine, if no machine may run the tasks, or if this
-    process already uses another grid or is connected with different arguments.
+    Raises `GridError` if no peer runs on this machine, or if no machine is allowed to run the
+    tasks. It is also raised if this process already uses another grid, or has connected with
+    different arguments.
     """
     global _connection
     with current.starting:

@@ -4,9 +4,9 @@ Scratch files are neither input nor output of the job. They are on the same disk
 the grid stores, so `grid.store` can store a scratch file just by renaming it.
 
 Cleaning up after every task would slow down the many tasks that have no scratch files. A task's
-files are therefore removed only when a later task of the same worker process calls `scratch`. The
-first call in a worker also removes the files of dead workers. The script's own scratch files stay
-until the job ends.
+files therefore stay until a later task calls `scratch` in the same worker process. The first call
+in a worker also removes the files of dead workers. The script's own scratch files stay until the
+job ends.
 """
 
 from __future__ import annotations

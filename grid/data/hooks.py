@@ -2,8 +2,8 @@
 
 Neither library has entry points for this, so `register` adds the name directly to the library's
 registry, which is a dict in `joblib.parallel` or `dask.base`. An import hook calls `register` as
-soon as that module has been imported. The hook is installed by the package `grid`, or by
-`startup/_peergrid_hooks.py` in programs that don't import `grid`.
+soon as that module has been imported. The package `grid` installs the hook. In programs that don't
+import `grid`, `startup/_peergrid_hooks.py` installs it.
 
 The registered functions import the real implementation only when they are called, so a program that
 never uses the name doesn't load the grid.

@@ -1,4 +1,4 @@
-"""A blocking socket connection to the peer (this machine's daemon) that carries whole messages.
+"""Exchanges whole messages with the peer (this machine's daemon) over a blocking socket.
 
 Scripts, workers and commands use it. Each message is sent as a frame, which consists of an encoded
 header and a body of raw bytes (see `frames.py`).
@@ -107,7 +107,9 @@ class Channel:
         self._buffer += data
 
     def _complete(self, begun: bytearray, size: int) -> bytearray:
-        """Return a body of `size` bytes that starts with `begun`. The rest is read in place."""
+        """Return a body of `size` bytes that starts with `begun`. The rest is read directly into
+        the new buffer.
+        """
         body, at = bytearray(size), len(begun)
         body[:at] = begun
         while at < size:

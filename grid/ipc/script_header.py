@@ -105,8 +105,8 @@ def read(path: Path, text: str) -> Header:
 def options_of(script: str) -> dict[str, Any]:
     """Return the `[tool.grid]` options of a script that runs under plain `python job.py`.
 
-    If the script seeds a random number generator but sets no `seed` option, print a warning that
-    the script's seed does not affect its tasks. Raises PackError if the header is malformed.
+    A script's own random seed does not affect its tasks. Print a warning if the script seeds a
+    generator but sets no `seed` option. Raises PackError if the header is malformed.
     """
     try:
         with open(script, "rb") as file:

@@ -40,8 +40,8 @@ FILES_MAX = 20_000
 folder that happens to have the name of an imported module.
 """
 FOLLOWED_MAX = 300
-"""The maximum number of Python files in each local package that are analysed even if no import
-statement names them. Such files might be imported dynamically, for example as plugins.
+"""A package's files might be imported dynamically, for example as plugins. Up to this many Python
+files of each local package are therefore analysed even without an import statement.
 """
 MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
@@ -111,8 +111,8 @@ class Imports:
 def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
     """Return the imports of the script and of its local modules.
 
-    Every path that these modules mention is passed to `collector`. Raises PackError for a syntax
-    error, and for a local module named `grid`.
+    `collector` receives every file path that appears in these modules. Raises PackError for a
+    syntax error, and for a local module named `grid`.
     """
     search = [collector.script.parent]
     while True:
@@ -147,9 +147,9 @@ class _Walk:
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
-        # The `FileCollector` gathers the files that the source mentions in groups, and some of
-        # those files may be Python modules. This counts the groups that have already been searched
-        # for modules.
+        # The `FileCollector` makes one group of files for each path or pattern in the source. Some
+        # of those files may be Python modules. This counts the groups that have already been
+        # searched for modules.
         self._groups = 0
 
     def run(self, tree: ast.Module) -> Imports:
@@ -214,7 +214,9 @@ class _Walk:
         return None
 
     def _names(self, path: Path, tree: ast.Module) -> None:
-        """Follow the paths, `sys.path` additions and module names in a module's strings."""
+        """Search a module's strings for paths, additions to `sys.path` and module names, and follow
+        them.
+        """
         named = path_literals.read(tree, path, self._collector)
         for text in named.search:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
@@ -343,7 +345,7 @@ def _is_type_checking(test: ast.expr) -> bool:
 
 
 def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
-    """Return the files below `folder` that run when the dotted `name` is imported.
+    """Return the files that run when the dotted `name` is imported from `folder`.
 
     Each file is paired with the name of its package. The last part of `name` may be an attribute
     instead of a module. Return None if `folder` has no such top-level module.

@@ -3,12 +3,12 @@
 `Home` names the files in that folder and checks that the folder may be used. This module also
 defines the options of `grid join`, which a home remembers, and parses their values.
 
-- A home belongs to one user (it has mode 0700) and to one machine. A second machine that sees it,
-  for example over NFS, refuses to use it, because two peers with one identity would contradict each
-  other.
+- A home belongs to one user (it has mode 0700) and to one machine. A second machine may see the
+  home, for example over NFS, but refuses to use it. Otherwise two peers would share one identity
+  and contradict each other.
 - Small files are written under a temporary name and then renamed, so a crash leaves either the old
   or the new content.
-- A home that a newer release has written is refused before anything in it is changed.
+- If a newer release has written a home, this release refuses the home and changes nothing.
 - Every command opens the home first, so this module must stay quick to import.
 """
 
@@ -41,8 +41,8 @@ FORMAT = 3
 converts homes that have an older format.
 """
 UNNUMBERED_FORMAT = 2
-"""The last format that did not record its number. A home without a file named `format` is reported
-as having this format.
+"""The last format in which homes did not record their format number. A home without a file named
+`format` is reported as having this format.
 """
 KEEP_UNKNOWN_S = 3_650 * 86_400.0
 """Ended jobs are kept this long if the settings file is damaged. The lost settings may have
@@ -168,8 +168,8 @@ class Home:
         self.membership = path / "membership"
         # The roster holds the signed admissions, extensions and revocations of all members.
         self.roster = path / "roster"
-        # This file holds the terms (role, uses and expiry) of the invites that this peer has made,
-        # but not the invites' secrets.
+        # This file holds the role, number of uses and expiry of each invite that this peer has
+        # made. It doesn't hold the invites' secrets.
         self.invites = path / "invites"
         # This file lists the machines to which this peer has been connected.
         self.machines = path / "machines"
@@ -290,8 +290,8 @@ class Home:
 
         Machines are normally distinguished by /etc/machine-id, but clones of a disk image share
         that id. A home is therefore also refused if both the host name and all network cards differ
-        from the recorded ones. Either can change during a machine's life, but they hardly ever
-        change together.
+        from the recorded ones. A machine's host name or its cards may change, but hardly ever both
+        at once.
         """
         recorded = read_json(self._machine)
         if not recorded:
@@ -353,8 +353,8 @@ class Home:
 
     @property
     def last_port(self) -> int:
-        """The port that the system last assigned when this peer asked for port 0, or 0 if
-        unknown.
+        """The port that the system last chose for this peer, or 0 if unknown. The system chooses a
+        port when the peer listens on port 0.
         """
         try:
             number = int((self.path / "port").read_text("ascii")[:8])

@@ -29,8 +29,8 @@ class Notifications:
         self._fd: int = -1 if start is None else start(os.O_NONBLOCK | os.O_CLOEXEC)
         self.active = self._fd >= 0
         """True if the queue is usable. It is False if inotify is unavailable, and after `close`."""
-        # `select.poll` would release the GIL, and we might have to wait for another thread to give
-        # it back. We therefore call C's `poll` through PyDLL, which keeps the GIL. That is safe
+        # `select.poll` would release the GIL. Another thread might then take the GIL and make us
+        # wait. We therefore call C's `poll` through PyDLL, which keeps the GIL. That is safe
         # because our call never blocks.
         self._poll = ctypes.PyDLL(None).poll
         self._polled = ctypes.create_string_buffer(struct.pack("ihh", self._fd, select.POLLIN, 0))

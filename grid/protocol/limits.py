@@ -1,7 +1,8 @@
 """The timeouts and size limits for running jobs, each with its reason.
 
-Other peers, users' scripts and long runs can make queues, tables and messages grow, so each of them
-needs a limit. Each name includes its unit. The descriptions use these terms:
+Queues, tables and messages can grow because of other peers, users' scripts or long runs. Each
+queue, table and message therefore needs a limit. Each name includes its unit. The descriptions use
+these terms:
 
 - The *leader* is the peer (daemon) that runs a job's script. A *helper* is another peer that runs
   the job's tasks, in *worker* processes.
@@ -18,7 +19,9 @@ from typing import Final
 # ---- time ----
 
 HEARTBEAT_S: Final = 0.5
-"""The interval at which a helper sends the leader a heartbeat that lists the tasks it holds."""
+"""The interval between a helper's heartbeats to the leader. A heartbeat lists the helper's
+tasks.
+"""
 CLAIM_MISSED_MAX: Final = 2
 """A task is queued again if no helper's heartbeat has listed it for this many intervals. One
 interval would be too short, because the task may be on its way from one peer to another.
@@ -28,17 +31,17 @@ LEASE_S: Final = 3.0
 even if it is still connected.
 """
 CLAIMANTS_MAX: Final = 32
-"""The maximum number of helpers for which the heartbeat interval stays at `HEARTBEAT_S`. With more
-helpers, the interval is doubled as often as needed to keep the leader's load from growing. Leases
-grow in proportion to the interval, but a broken connection is still noticed at once.
+"""With up to this many helpers, the heartbeat interval stays at `HEARTBEAT_S`. With more helpers,
+the interval is doubled as often as needed to keep the leader's load from growing. Leases grow in
+proportion to the interval, but a broken connection is still noticed at once.
 """
 LEASE_HEARTBEATS: Final = 6
 """The length of a lease as a number of heartbeat intervals. It is used if the interval differs from
 `HEARTBEAT_S`.
 """
 GRAIN_S: Final = 0.05
-"""The target duration of the batch of tasks that a worker gets at once. It is long enough to make
-the cost of messages negligible, and short enough that a crash loses little work.
+"""A worker gets its tasks in batches, and a batch should take about this long. That is long enough
+to make the cost of messages negligible, and short enough that a crash loses little work.
 """
 STEAL_LOW_WATER_S: Final = 0.25
 """A thief asks for more tasks when it has less than this much work left for each slot. The next
@@ -55,8 +58,8 @@ unsuccessful request.
 STEAL_BACKOFF_S_MAX: Final = 1.0
 """The longest such pause, which limits how long a thief takes to find new tasks by itself."""
 STEAL_PARKED_S: Final = 0.25
-"""The shortest pause between requests to a victim that has promised to notify the thief when it has
-tasks again.
+"""A victim may promise to notify a thief of new tasks. The thief then pauses at least this long
+between requests to that victim.
 """
 THIEVES_PER_S_MAX: Final = 128
 """The number of requests per second that a leader accepts from idle thieves.
@@ -82,15 +85,15 @@ seconds.
 JOB_FORGET_S: Final = 20.0
 """Peers stop asking for a job's tasks when the job has not been announced for this long."""
 CONTROL_TIMEOUT_S: Final = 10.0
-"""The timeout for a question about a job to the peer that leads it."""
+"""The timeout for asking a job's leader about the job."""
 POLL_S_MAX: Final = 20.0
-"""The longest time that a request for a job's new output waits before it has to be repeated."""
+"""A request for a job's new output waits at most this long. The request must then be repeated."""
 WORKER_EXIT_S: Final = 1.0
 """The time that a worker gets to exit after it has closed its socket. Killing the worker sooner
 would hide its real exit status.
 """
 WORKER_RESTART_S: Final = 0.2
-"""The pause before a worker that failed to start is started again. The cause may be a brief
+"""If a worker fails to start, the peer tries again after this pause. The cause may be a brief
 shortage of memory.
 """
 RESEND_S: Final = 5.0
@@ -111,24 +114,24 @@ STAGES_MAX: Final = 1_000_000
 Each takes about 1 KiB of the leader's memory.
 """
 LOOPS_MAX: Final = 256
-"""The maximum number of loops (calls of `grid.resume`) of one script for which checkpoints are
-saved. The limit exists because the last checkpoint of each loop stays in the job's log.
+"""Checkpoints are saved for at most this many loops of one script. A loop is a call of
+`grid.resume`. The limit exists because the last checkpoint of each loop stays in the job's log.
 """
 CHECKPOINT_BLOBS_MAX: Final = 12_000
 """The maximum number of blobs that one checkpoint may refer to, since the list must fit into one
 log entry.
 """
 WORKERS_BLOCKED_MAX: Final = 256
-"""The maximum number of workers on one peer that are allowed to wait at the same time for grid
-calls that their tasks have made. The limit is needed because each waiting worker is a process.
+"""A task may make grid calls and wait for their results. At most this many workers of one peer are
+allowed to wait at once. The limit is needed because each waiting worker is a process.
 """
 GRAIN_TASKS_MAX: Final = 1 << 17
 """The maximum number of tasks that a worker gets at once, however short they are. This limits the
 number of tasks that run again when a worker dies.
 """
 BUNDLES_AHEAD: Final = 2
-"""The number of batches of short tasks that a worker holds at once, so that it never waits for
-more.
+"""If tasks are short, a worker holds this many batches at once. It thus never waits for the next
+batch.
 """
 
 # ---- memory ----
@@ -150,8 +153,8 @@ ARGUMENT_MEMORY_BYTES_MAX: Final = 64 << 20
 disk.
 """
 SHARED_BYTES_MAX: Final = 1 << 30
-"""The maximum amount of shared memory in which a script may pass arguments to the workers on its
-machine. Further arguments are written to disk.
+"""A script passes arguments to the workers on its machine through shared memory, up to this amount.
+Further arguments are written to disk.
 """
 SHARED_SHARE: Final = 0.125
 """The largest fraction of the machine's available memory that this shared memory may take. It is
@@ -191,10 +194,10 @@ The reserve covers two needs. Up to 8 MiB of a job's events may be buffered in m
 written twice: to the job's log and to its output file. Compacting the log copies another 12 MiB.
 """
 PRINT_BYTES_MAX: Final = 4 << 20
-"""The amount of tasks' printed text that a leader keeps. The oldest text is dropped first."""
+"""A leader keeps this much of the text that tasks print. The oldest text is dropped first."""
 PRINT_BYTES_PER_S: Final = 256 << 10
-"""The rate at which a helper may send the leader text that tasks printed. The excess is dropped,
-and only its size is reported.
+"""A helper forwards its tasks' printed output to the leader at no more than this rate. The excess
+is dropped, and only its size is reported.
 """
 
 # ---- tables ----
@@ -220,7 +223,7 @@ HOLDERS_MAX: Final = 16
 HAVE_MAX: Final = 256
 """The maximum number of newly stored blobs that a helper reports in one message."""
 DECLARATIONS_KEPT_MAX: Final = 4_096
-"""The maximum number of stages of one job whose signed descriptions a helper keeps."""
+"""A helper keeps at most this many signed descriptions of stages for each job."""
 EXCEPTION_BYTES_MAX: Final = 384 << 10
 """The largest pickled exception, which must fit into a message. For a larger exception, only its
 type and text are sent.
@@ -228,6 +231,4 @@ type and text are sent.
 TEXT_MAX: Final = 64 << 10
 """The longest traceback or error message that is passed on, in characters."""
 PREFETCH_SEGMENTS: Final = 8
-"""The number of segments at the front of a peer's task queue whose blobs are downloaded in
-advance.
-"""
+"""A peer downloads blobs in advance for this many segments at the front of its task queue."""

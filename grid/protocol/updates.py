@@ -1,9 +1,13 @@
 """Decides which machines of a grid should be updated, and gives the user the reason.
 
-A machine should be updated in three cases: it lacks a feature that another machine has, another
-machine runs a newer version, or its protocol is too old to talk to another machine at all. Machines
-report these facts about themselves and may be wrong, so the result is used only for advice to
-users.
+A machine should be updated in three cases:
+
+- It lacks a feature that another machine has.
+- Another machine runs a newer version.
+- Its protocol is so old that it can't talk to some other machine.
+
+Machines report these facts about themselves and may be wrong, so the result is used only for advice
+to users.
 """
 
 from __future__ import annotations

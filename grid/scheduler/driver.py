@@ -1,9 +1,12 @@
 """Starts a job's script and serves its requests, on the peer that leads the job.
 
 The *driver* is the process that runs the script. It talks to the peer over a local channel, in the
-frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and passes each one to the
-part of the peer that handles it: calls go to the scheduler, requests for files and blobs (data
-named by its hash) go to the job's storage, and checkpoints go to `Checkpoints`.
+frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and passes each one to its
+handler:
+
+- Calls go to the scheduler.
+- Requests for files and blobs (data named by its hash) go to the job's storage.
+- Checkpoints go to `Checkpoints`.
 """
 
 from __future__ import annotations
@@ -187,13 +190,12 @@ async def start_again(
 
 
 def shared_bytes() -> int:
-    """Return the number of bytes of shared memory in which a driver may pass arguments to this
-    peer.
+    """Return how many bytes of shared memory a driver may use to pass arguments to this peer.
 
     Arguments beyond that amount are passed in files.
     """
-    # The peer checks for memfd support itself, because a process that calls `grid.connect` may be
-    # able to create memfds that this peer can't open.
+    # The peer must check its own support for memfds (in-memory files). A process that calls
+    # `grid.connect` might create memfds that this peer can't open.
     if not has_memfd():
         return 0
     _, available = resources.machine_bytes()

@@ -22,7 +22,7 @@ Fast Ethernet and most Wi-Fi are below the threshold. Even an old CPU core compr
 this speed, so compression does not become the bottleneck.
 """
 SAMPLE_BYTES: Final = 8 << 10
-"""The size of the sample that is compressed first to test a chunk. Thanks to this test,
+"""Before a chunk is compressed, a sample of this size is compressed as a test. Thanks to this test,
 incompressible data wastes only 0.2 ms per MB.
 """
 RATIO_MAX: Final = 0.9

@@ -10,6 +10,6 @@ Start with `reading.py`, which explains which thread does what.
 - `open_stages.py` tracks the unfinished stages. A stage holds the calls of one `map`, or the
   submitted calls of one function.
 - `requests.py` sends requests to the peer, such as "store this data", and waits for the replies.
-- `task_slot.py` lets the peer use a task's core for other tasks while that task is waiting for the
-  results of calls that it has made.
+- `task_slot.py` frees a task's core while the task waits for its own grid calls. The peer can then
+  run other tasks on that core.
 """

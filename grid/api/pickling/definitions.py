@@ -9,7 +9,8 @@ script's process, and `main_module.py` loads it in the worker.
 The snapshot holds three kinds of globals. Definitions are the functions, classes and similar named
 objects that the script defines. Imports are recorded by name only. All other globals are data.
 
-- The snapshot is reused until a global is rebound, or until its data or a class changes in place.
+- The snapshot is reused until a global is rebound, or until a data global or a class is modified in
+  place.
 - Data is included only if it is small and a function of the script mentions its name. If any
   function uses a built-in such as `eval` or `globals`, all small data is included.
 - A global that can't be pickled is left out. That causes an error only if a task asks for it.
@@ -35,8 +36,8 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 VALUE_BYTES_MAX = 16 << 10
 """The size limit for the pickle of one data global in the snapshot."""
 DEFINITIONS_BYTES_MAX = 1 << 20
-"""The size limit for the pickle of all definitions together. If that pickle is too large, the
-snapshot leaves out each definition whose own pickle exceeds an eighth of the limit.
+"""The size limit for the pickle of all definitions together. If that pickle is too large, each
+definition is measured separately. A definition is left out if it exceeds an eighth of the limit.
 """
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""
@@ -47,7 +48,7 @@ class _Snapshot:
     """A snapshot of the script's globals. Its `script` attribute is the form that is sent to
     workers.
 
-    `before` is the previous snapshot, whose pickles are reused where they are still valid.
+    `before` is the previous snapshot. Its pickles are reused if they are still valid.
     """
 
     def __init__(self, values: Mapping[str, Any], before: _Snapshot | None) -> None:
@@ -147,8 +148,8 @@ class _Snapshot:
 class Definitions:
     """Captures the `__main__` module in the script's process, and installs it in a worker.
 
-    This is one of the aspects of process state that are sent with a function. See
-    `grid.api.session.process_state` for the interface.
+    Each function is sent with some state of the calling process, and `__main__` is part of that
+    state. See `grid.api.session.process_state` for the interface.
     """
 
     name = "main"
@@ -237,8 +238,8 @@ def _import_name(name: str, value: Any) -> tuple[str, str] | None:
 
 
 def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
-    """Yield the code objects of a definition, including those of its methods and of the functions
-    that it wraps or closes over.
+    """Yield the code objects of a definition and of its methods. Wrapped functions and functions in
+    closures are included.
     """
     if depth > 4:
         return

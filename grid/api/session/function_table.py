@@ -1,11 +1,12 @@
 """Sends the functions of `map` and `submit` to the peer, which is the grid's daemon.
 
-A function is pickled together with the state of the calling process that it needs in a worker (see
-`process_state.py`). It is sent once and gets a number, by which later messages refer to it.
+In a worker, a function needs some state of the calling process (see `process_state.py`). That state
+is pickled with the function. Each function is sent once and gets a number. Later messages use that
+number.
 
 A pickled function may be too large for one message. It is then stored as a blob, which is a file
-named by the hash of its content, and the message holds only the blob's hash and size. The worker
-calls `fetched` to get the real bytes.
+named by the hash of its content. The message holds only the blob's hash and size. The worker calls
+`fetched` to get the real bytes.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ from grid.api.session import process_state
 from grid.ipc import wire
 
 CAPTURED_BYTES_WARN = 10 << 20
-"""The size of a pickled function above which we warn, because every worker receives all of it."""
+"""We warn if a pickled function exceeds this size, because every worker receives the whole
+pickle.
+"""
 FUNCTIONS_MAX = 1024
 """The maximum number of pickled functions that a session remembers. A remembered function need not
 be sent again.
@@ -58,8 +61,8 @@ class Functions:
         """Pickle `function`, and send it unless the same bytes were sent before.
 
         `given` holds the iterables from which the function's arguments will come, such as those
-        passed to `map`. They help to detect a task that changes an object which its caller still
-        uses. Such a change needs a warning, because the caller won't see it.
+        passed to `map`. A task might change an object that the caller still uses, and the iterables
+        help to detect this. Such a change needs a warning, because the caller won't see it.
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
@@ -92,7 +95,8 @@ class Functions:
 
 
 def fetched(data: wire.Buffer) -> wire.Buffer:
-    """Return the pickled function for the message body `data`, fetching its blob if it names one.
+    """Return the pickled function in the message body `data`. If `data` names a blob, fetch the
+    blob.
 
     Raises GridError if the blob can't be fetched or read.
     """
@@ -107,7 +111,7 @@ def fetched(data: wire.Buffer) -> wire.Buffer:
 
 
 def function_name(function: Callable[..., Any]) -> str:
-    """Return the name of a callable for messages and status displays, looking through partials."""
+    """Return the name of a callable for messages and status displays. Partials are unwrapped."""
     inner = function
     while not hasattr(inner, "__qualname__") and hasattr(inner, "func"):
         inner = inner.func

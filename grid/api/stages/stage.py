@@ -1,4 +1,4 @@
-"""The base class of stages, which batches the arguments of calls and sends them to the peer.
+"""The base class of stages. It batches the arguments of calls and sends them to the peer.
 
 A stage holds the calls of one `map` (`map_stage.py`), or the submitted calls of one function
 (`submit_stage.py`). It lives in the calling process, and the peer is the grid's daemon on this
@@ -7,16 +7,17 @@ means to end it and begin the next. One or more segments are sent in one message
 
 - Pages must arrive in the order of their tasks, so they are sent under the stage's lock.
 - A segment is normally cut once it reaches `SEGMENT_BYTES`. A task's arguments are never split.
-- In a replay, which is a rerun of the script after a failure, recorded results are looked up by the
-  bytes of their segment. A replayed map is therefore cut where the earlier run cut it.
+- In a replay, which is a rerun of the script after a failure, recorded results are reused. They are
+  looked up by the bytes of the segment that holds their arguments. A replayed map is therefore cut
+  where the earlier run cut it.
 - The first task is sent at once. Later tasks are buffered for up to `flusher.FLUSH_S`.
 - Results stay pickled until the caller reads them. For flow control, the stage reports how many
   bytes were read. This report is called credit, and lets the peer send that many bytes more.
 
-A stage has two main locks. `_lock` guards sending. A map's items are pickled under it, which runs
-the user's code. That code may make calls or block. `_lock` is therefore reentrant, and the thread
-that reads the peer's messages never takes the `_lock` of a map. `changed` guards the received
-results and is held only briefly. A thread that needs both locks takes `_lock` first.
+A stage has two main locks. `_lock` guards sending. A map's items are pickled under this lock, and
+pickling runs the user's code. That code may make calls or block. `_lock` is therefore reentrant,
+and the thread that reads the peer's messages never takes the `_lock` of a map. `changed` guards the
+received results and is held only briefly. A thread that needs both locks takes `_lock` first.
 """
 
 from __future__ import annotations
@@ -67,9 +68,10 @@ class Stage(open_stages.Stage):
     ) -> None:
         """Send `function` to the peer and announce the stage.
 
-        `given` has one iterable per argument of `function`: a map's inputs, or one-item lists with
-        the first submitted call's arguments. They are used only to detect changes that a task would
-        make to its copy of the data, which the caller would not see.
+        `given` has one iterable per argument of `function`. For a map, these are its inputs. For
+        submitted calls, each is a list with one argument of the first call. A task may change its
+        copy of the data, and the caller would not see that. `given` is used only to detect such
+        changes.
 
         `ordered` asks for results in the order of the tasks. `kind` is a constant of
         `segment_format` that says how the arguments are packed.
@@ -134,8 +136,8 @@ class Stage(open_stages.Stage):
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
         """Send the queued segments as one page. If `final` is true, no more tasks will follow.
 
-        The current segment is normally cut and sent too. It stays open only if `cut` is false and,
-        in a replay, it has yet to reach the size that it had in the earlier run.
+        The current segment is normally cut and sent too. The exception is a replay with `cut` set
+        to false. The segment then stays open until it reaches its size in the earlier run.
         """
         if cut or not self._cuts:
             self._cut()

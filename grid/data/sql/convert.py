@@ -3,10 +3,10 @@
 Converting first has three advantages: column types are inferred from all rows rather than a sample,
 the columns of different files are matched by name, and the planner knows the table's size.
 
-The files are divided into shares of about `TASK_BYTES`, and each task converts one share with the
-types that it infers. The script then combines these types into one schema. Any task that used
-a different schema runs again. For example, if a column has integers in one share and floats in
-another, the first share is converted again with floats.
+The files are divided into shares of about `TASK_BYTES`, and each task converts one share. The task
+infers the column types from its share. The script then combines these types into one schema. Any
+task that used a different schema runs again. For example, if a column has integers in one share and
+floats in another, the first share is converted again with floats.
 
 A large text file is cut at line ends. If a cut may have fallen inside a quoted value, the
 conversion starts again with whole files.
@@ -28,8 +28,8 @@ from grid.data.sql.table import Table, check_spelling
 TASK_BYTES = 32 << 20
 """The amount of input for one task. Parsing this much takes about half a second.
 
-The amount doesn't depend on the number of machines. A script that is restarted after a failure
-therefore creates the same tasks even if machines have left, and can reuse the tasks' results.
+The amount doesn't depend on the number of machines. A restarted script therefore creates the same
+tasks, even if machines have left. It can then reuse the earlier results.
 """
 FILE_BYTES_MIN = 128 << 10
 """The minimum size that is assumed for a file when work is divided among tasks. Opening a file
@@ -74,7 +74,9 @@ def to_table(
 
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:
-    """Convert the chunks in tasks, then repeat the tasks whose schema differs from the table's."""
+    """Convert the chunks in tasks, and repeat each task that didn't use the table's final
+    schema.
+    """
     shares, read = list(_shares(chunks)), progress.Named("read", read_files)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     schema = _widest([result.schema for result in results], chunks[0].kind)
@@ -96,8 +98,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 
 
 def _widest(schemas: list[Any], kind: str) -> Any:
-    # JSON is exempt from the check for column names that differ only in case, because the rows of a
-    # JSON file need not all have the same keys.
+    # Column names that differ only in case are normally an error. JSON is exempt, because its rows
+    # need not all have the same keys.
     if kind != "json":
         check_spelling(schemas)
     return readers.widest(schemas)
@@ -156,8 +158,8 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
     """Store the rows of `chunks` as one Parquet file. This function runs as a task.
 
     The file has the given `schema`, or by default the schema of the first block of rows. If a later
-    block doesn't fit, the task stops writing but reads on, and returns only the schema that all
-    rows need.
+    block doesn't fit, the task stops writing but keeps reading. It then returns no file, only a
+    schema that fits all rows.
     """
     with local.scratch() as folder:
         import pyarrow as pa

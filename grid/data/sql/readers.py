@@ -31,15 +31,15 @@ from grid.data.sql.table import plain
 BLOCK_BYTES = 2 << 20
 """The number of bytes that are parsed at once. No row of a CSV file may be longer."""
 TRIED_ROWS = 16
-"""The number of values on which a type is tried before the whole column is cast. A cast that fails
-on a whole block is slow.
+"""A type is tried on this many values before the whole column is cast. A cast that fails on a whole
+block is slow.
 """
 DELIMITERS = "\t;,|"
 """The candidates for a CSV delimiter. If two are equally frequent in the header, the one that comes
 first in this string wins. The header `name;price, net` is therefore split at `;`.
 """
 DELIMITER_LINE = re.compile(rb"(?:\xef\xbb\xbf)?sep=([\t -~])\r?\n")
-"""A line such as `sep=;`, with which files exported for Excel declare their delimiter."""
+"""Matches a line such as `sep=;`. Files exported for Excel declare their delimiter in this way."""
 MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
 """The markers that R, Excel, Python and databases write for a missing value."""
 NO_MEMBER = "(empty)"
@@ -68,7 +68,7 @@ class Chunk(NamedTuple):
     columns: tuple[str, ...] = ()
     """The lower-case names of the columns that the query may need. Empty means all columns."""
     rows: int | None = None
-    """The number of rows after which reading may stop, or None to read all rows."""
+    """Reading may stop after this many rows. None means that all rows are read."""
 
 
 @contextlib.contextmanager

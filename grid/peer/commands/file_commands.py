@@ -79,9 +79,9 @@ def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[s
     file commands, which arrive on the control socket.
 
     The file system's catalogue of names is replicated with Raft, and so are the logs of jobs. Raft
-    messages of either kind arrive as `Mail`. The router's handler for `Mail` is therefore replaced
-    by one that passes the catalogue's messages to the file system, and all others to the original
-    handler.
+    messages of either kind arrive as `Mail`. This function therefore replaces the router's handler
+    for `Mail`. The new handler passes the catalogue's messages to the file system. All other
+    messages go to the original handler.
     """
     jobs_mail = router.messages[messages.Mail]
     staging = Exchange(home.staging, home.staging)

@@ -1,12 +1,13 @@
-"""Follows the jobs whose log has a replica on this peer, and runs those that this peer leads.
+"""Follows each job for which this peer stores a log replica, and runs the jobs that this peer
+leads.
 
 Every submitted job has a Raft log that records its calls, results, output and outcome.
-`grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when
-a local replica changes. This module reacts in three ways:
+`grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when a
+local replica changes. This module reacts in three ways:
 
-1. When an event is committed, it writes the event's output to the job's files, or records the job's
-   outcome. It also pins the blobs (files in the content-addressed store) that the event refers to,
-   so that they are not evicted.
+1. When an event is committed, this module writes the event's output to the job's files, or records
+   the job's outcome. It also pins the blobs (files in the content-addressed store) that the event
+   refers to, so that they are not evicted.
 2. When this peer is elected as the log's leader, it starts a *run*, which executes the job's script
    and schedules its tasks. When the leadership is lost, it abandons the run.
 3. When this peer has missed a part of the output, it fetches that part from other replicas.
@@ -113,8 +114,8 @@ class HostedJobs:
         default_factory=WeakValueDictionary, init=False
     )
     """A lock for each job, which is held during a run. The lock is not stored in the job's
-    `HostedJob` record, because that record and the job's replica can be replaced while a run is
-    still cleaning up.
+    `HostedJob` record. That record and the job's replica can be replaced while a run is still
+    cleaning up.
     """
 
     # ---- new jobs ----
@@ -393,11 +394,11 @@ class HostedJobs:
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
-        """Announce the job to other peers again, because its set of replicas or their support for
-        the leader has changed.
+        """Announce the job to other peers again. The set of replicas has changed, or their support
+        for the leader has.
 
         An announcement includes the replicas' signed endorsements of the leader, so it must be
-        renewed when they change.
+        renewed when the endorsements change.
         """
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
@@ -408,8 +409,9 @@ class HostedJobs:
     def gone(self, replica: Replica) -> None:
         """Handle the removal of a replica from this peer.
 
-        If the job is still running and this peer has a replica of another of its branches, switch
-        to that replica. Otherwise stop hosting the job, and archive the job if it has ended.
+        This peer may also have a replica of another branch of the job. If it does and the job is
+        still running, switch to that replica. Otherwise stop hosting the job, and archive the job
+        if it has ended.
         """
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.replica is not replica:
@@ -450,7 +452,7 @@ class HostedJobs:
     def release(self, peer: PeerId, message: Release) -> None:
         """Release the blobs that a job no longer needs.
 
-        Blobs that this peer's replica of the log still refers to are kept. Raises RefusedError
+        A blob is kept if this peer's replica of the log still refers to it. Raises RefusedError
         unless the sender is the job's leader.
         """
         job = JobId(message.job)

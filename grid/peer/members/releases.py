@@ -13,8 +13,7 @@ One old release needs special treatment. Release 19180a6 (named by its commit) u
 we can't connect to it, but it still exchanges DHT messages with us. Its rows of `grid status` have
 eight fields, and it shows a machine as "silent" if the machine's row has any other number of
 fields. This peer therefore answers that release with a row of eight fields. The row's state field
-contains a request to update, because there is no other way to show a message to that machine's
-user.
+asks that machine's user to update. There is no other way to show that user a message.
 """
 
 from __future__ import annotations
@@ -61,9 +60,9 @@ REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
 CALLERS_REPORTED_MAX: Final = 8
-"""The maximum number of addresses that are logged within `REPORT_AGAIN_S` for connecting with an
-incompatible protocol. The limit is low because anyone can open such a connection, and could
-otherwise flood the log.
+"""Incoming connections with an incompatible protocol are logged by address. At most this many
+addresses are logged within `REPORT_AGAIN_S`. The limit is low because anyone can open such a
+connection, and could otherwise flood the log.
 """
 
 
@@ -79,9 +78,9 @@ def read_any_info(info: bytes) -> dict[str, Any]:
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
         )
         name, owner, _, _, _, version, _, user = fields
-        # A peer that is newer than 19180a6 also sends the old format if it mistakenly believes that
-        # our machine still runs 19180a6. Such a sender is not itself old, so its row must not be
-        # marked as incompatible.
+        # A newer peer may wrongly believe that our machine still runs 19180a6. It then sends the
+        # old format too. Such a sender is not itself old, so its row must not be marked as
+        # incompatible.
         if version != release.UNNUMBERED:
             raise
         return row(name, owner, version=version, state=INCOMPATIBLE, user=user) | {
@@ -102,7 +101,7 @@ class Releases:
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
     _callers_reported: dict[str, float] = field(default_factory=dict)
-    """The time at which each address of an incompatible incoming connection was last logged."""
+    """For each address, the time at which an incompatible connection from it was last logged."""
 
     def start(self) -> None:
         """Register the callbacks for failed handshakes, and for answering release 19180a6."""

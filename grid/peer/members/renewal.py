@@ -1,16 +1,16 @@
 """Keeps this peer's membership from expiring, and keeps its certificate chain short.
 
 A certificate is valid for a year. About once a month, each member signs an *extension* of its own
-membership for another year, and adds it to the roster, the list of membership statements that all
-peers share. Peers accept an extension only while its signer is still a member. Renewal therefore
-doesn't depend on the grid's founder, and a machine that stays offline for a year loses its
-membership.
+membership for another year. It adds the extension to the roster, a list of membership statements.
+All peers share the roster. Peers accept an extension only while its signer is still a member.
+Renewal therefore doesn't depend on the grid's founder, and a machine that stays offline for a year
+loses its membership.
 
 A member's chain is its inviter's chain plus one certificate. If each new member invites the next,
-chains keep growing. A peer with a long chain therefore asks a connected peer with a shorter one,
-normally an admin, for a new certificate. The issuer records in the roster which chain the new chain
-replaces, so the exchange can't be used to escape a revocation. The peer adopts the new chain only
-if it grants the same membership and lasts at least as long.
+chains keep growing. A peer with a long chain therefore asks for a new certificate. The issuer is a
+connected peer with a shorter chain, normally an admin. The issuer records the replaced chain in the
+roster, so the exchange can't be used to escape a revocation. The peer adopts the new chain only if
+it grants the same membership and lasts at least as long.
 """
 
 from __future__ import annotations
@@ -54,12 +54,13 @@ log = logging.getLogger(__name__)
 
 
 def worth_asking(own: Chain, other: Chain) -> bool:
-    """Return whether to ask the peer whose chain is `other` to replace this peer's chain, `own`.
+    """Return whether to ask another peer for a new chain. `own` is our chain, and `other` is that
+    peer's.
 
     The new chain must be shorter than `own`. The issuer must also be an admin, so that this
-    machine's membership doesn't come to depend on yet another ordinary member. However, if `own` is
-    longer than a quarter of the maximum chain length, the issuer may be any member that is allowed
-    to invite.
+    machine's membership doesn't come to depend on yet another ordinary member. There is an
+    exception if `own` exceeds a quarter of the maximum chain length. The issuer then only needs the
+    right to invite.
     """
     needed = Role.INVITE if len(own) > CHAIN_LENGTH_MAX // 4 else Role.ADMIN
     return 0 < len(other) < len(own) - 1 and bool(other[-1].roles & needed)

@@ -4,8 +4,8 @@
 Section numbers refer to Diego Ongaro's dissertation on Raft.
 
 - A follower accepts new entries only if its log has the preceding entry with the same term (3.5).
-- It truncates its log only where an entry conflicts with the leader's. A delayed message that
-  repeats old entries therefore removes nothing.
+- It truncates its log only where one of its entries conflicts with the leader's log. A delayed
+  message that repeats old entries therefore removes nothing.
 - It acknowledges entries only after they are on disk (3.8).
 - It accepts the chunks of a snapshot in order. All entries that a snapshot covers are committed
   (5.1).

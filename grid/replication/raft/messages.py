@@ -42,11 +42,10 @@ Microseconds: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
     """The id of a member: a peer (one machine's daemon) and the incarnation of its stored log.
 
-    A member that has lost part of its stored log "cannot safely rejoin the cluster with its prior
-    identity" (section 3.8), because it has forgotten its votes and acknowledgements. It rejoins
-    with a new incarnation, and the group treats it as a different member. The incarnation is a
-    random 62-bit number, because a peer that has lost everything cannot know which numbers it used
-    before.
+    A member may lose part of its stored log, and so forget its votes and acknowledgements. It then
+    "cannot safely rejoin the cluster with its prior identity" (section 3.8). It rejoins with a new
+    incarnation, and the group treats it as a different member. The incarnation is a random 62-bit
+    number, because a peer that has lost everything cannot know which numbers it used before.
     """
 
     peer: Annotated[bytes, msgspec.Meta(min_length=1, max_length=NODE_BYTES_MAX)]
@@ -140,7 +139,7 @@ class HardState(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class Appended(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """Consecutive entries, which replace all stored entries from the index of the first one on."""
+    """Consecutive entries. They replace all stored entries at or after `entries[0].index`."""
 
     entries: tuple[Entry, ...]
 
@@ -168,7 +167,7 @@ class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
     """A candidate's request for a vote in `term`.
 
     If `pre` is set, the candidate only asks whether it would get the vote (section 9.6). If `force`
-    is set, the leader has resigned in the candidate's favour, so the receiver should vote even if
+    is set, the leader has resigned in the candidate's favour. The receiver should then vote even if
     it has heard from that leader recently (section 4.2.3).
     """
 

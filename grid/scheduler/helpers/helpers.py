@@ -7,10 +7,11 @@ the text that its tasks print. The daemon passes all these messages to the job's
 
 - Each leadership has a number, its *epoch*. Requests for tasks and heartbeats count only if they
   name the current epoch. A signed message counts only if its sender signed it.
-- A heartbeat *claims* (lists) all tasks that the helper holds. The leader replies with those that
-  are not needed any more. Tasks that no helper claims run again (`grid.scheduler.tasks.claims`).
+- A heartbeat *claims* (lists) all tasks that the helper holds. The leader's reply lists the tasks
+  that are no longer needed. A task runs again if no helper claims it
+  (`grid.scheduler.tasks.claims`).
 - Results, failures, claims, prints and nested calls (a task's own calls of `grid.map`, for example)
-  count only for tasks that their sender was granted (`grid.scheduler.tasks.granted`).
+  count only if the task was granted to the sender (`grid.scheduler.tasks.granted`).
 - If the leader has no tasks for a peer, it names busy helpers that the peer can ask instead. It
   also sends the peer a `Poke` when new tasks arrive.
 """
@@ -242,8 +243,8 @@ class Helpers:
         )
 
     async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
-        """Grant a peer its share of the queue, or else duplicates of tasks that are running
-        late.
+        """Grant a peer its share of the queue. If it gets no queued tasks, grant it duplicates of
+        late tasks.
         """
         runner = self.scheduler.runner
         # The leader might still have large results to download from helpers. Suppose that those
@@ -275,14 +276,14 @@ class Helpers:
         )
 
     def _surplus(self, peer: PeerId) -> int:
-        """Return the number of tasks that the peer holds beyond those that it can run at once."""
+        """Return how many more tasks the peer holds than it can run at once."""
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
 
     def poke(self) -> None:
         """Notify waiting peers that there are tasks.
 
-        At most one peer is notified for each queued task. In addition, every waiting peer that
-        already has a queued task's data is notified.
+        At most one peer is notified for each queued task. A waiting peer is also notified if it
+        already has the data for a queued task.
         """
         if not self._idle.parked:
             return
@@ -437,8 +438,8 @@ class Helpers:
                 self.scheduler.run_again(work)
 
     def _holds(self, peer: PeerId, blobs: Sequence[bytes]) -> None:
-        """Note that a peer has these blobs, and have it delete those that the script has
-        discarded.
+        """Record that a peer has these blobs. If the script has discarded any of them, tell the
+        peer to delete those.
         """
         for blob in blobs:
             self._placement.holds(peer, blob)
@@ -451,8 +452,8 @@ class Helpers:
     def discard(self, blobs: Mapping[bytes, Sequence[PeerId]]) -> None:
         """Tell peers to delete blobs.
 
-        For each blob, the request goes to the peers that `blobs` lists for it, and to all other
-        peers that are known to have it.
+        `blobs` maps each blob to the peers to tell. All other known holders of the blob are told
+        too.
         """
         by_peer: dict[PeerId, list[bytes]] = {}
         for blob, peers in blobs.items():

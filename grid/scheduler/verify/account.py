@@ -4,10 +4,9 @@
 returned a wrong result is a *liar*. It is *quarantined*, which means that it gets no more tasks.
 
 If the job's leader dies, another peer continues from the log. That peer needs to know which peers
-are trusted, and on which peers the job has relied. Before a result enters the log, the account
-therefore logs the group of peers that vouched for the result. When any leader later catches a liar,
-it can tell whether the script has used a result that only liars vouched for. In that case the
-leader fails the job.
+are trusted, and on which peers the job has relied. `Account` therefore logs which group of peers
+vouched for a result, before the result itself enters the log. A leader may later catch a liar. It
+then fails the job if the script has used a result that only liars vouched for.
 """
 
 from __future__ import annotations
@@ -33,14 +32,14 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 number.
 """
 GROUPS_MAX: Final = 4096
-"""The maximum number of groups of vouching peers that are recorded in full.
+"""At most this many groups of vouching peers are recorded in full.
 
 For any further group, only its first peer is recorded. This errs on the safe side: the job fails as
 soon as that one peer is caught lying, whereas normally all peers of the group must be caught.
 """
 TOLD_MAX: Final = 20
-"""The maximum number of notices about functions that one leader writes. The limit is needed because
-a script may have thousands of functions.
+"""One leader writes at most this many notices about functions. The limit is needed because a script
+may have thousands of functions.
 """
 
 
@@ -173,7 +172,9 @@ class Account:
         self._fail(why)
 
     def save(self) -> None:
-        """Log the peers' trust if it has changed, and fail the job if it has relied on liars."""
+        """Log any change in which peers are trusted. Fail the job if the job has relied on
+        liars.
+        """
         if (data := msgspec.msgpack.encode(self.trust)) != self._saved:
             self._saved = data
             self._recorder.again(Noted(TRUST, data))

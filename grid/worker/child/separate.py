@@ -1,8 +1,8 @@
 """Reports a worker's results in a form that can be compared, for jobs that run with `--verify`.
 
 Verification runs a task on several machines and compares the bytes of its results. The normal
-`Reporter` pickles consecutive results together into one buffer, called a segment, so a result's
-bytes depend on the neighbouring tasks. `SeparateReporter` removes that dependence.
+`Reporter` pickles consecutive results together into one buffer, called a segment. A result's bytes
+therefore depend on the neighbouring tasks. `SeparateReporter` removes that dependence.
 
 - Each result is pickled separately. Small, self-contained pickles may still share a segment.
 - A result gets a segment of its own if it is large, or if it comes with classes, buffers, files or
@@ -31,7 +31,7 @@ from grid.worker.child.results import FLUSH_BYTES, Reporter
 
 
 class SeparateReporter(Reporter):
-    """A `Reporter` whose bytes for a task depend only on that task."""
+    """A `Reporter` that makes the bytes of each result independent of other tasks."""
 
     tiny_types = frozenset()
     _probe: Probe | None = None

@@ -10,13 +10,13 @@ privileges. There are three layers:
 
 1. Namespaces decide what the job can see. Its file system starts empty, and only listed paths are
    mounted into it, mostly read-only and at their usual locations. /tmp and the home folder are
-   replaced by empty folders of the job's own. The job sees only its own processes, and it has no
-   network unless it asks for one and the machine allows that.
+   replaced by empty folders of the job's own. The job sees only its own processes. It has network
+   access only if it asks for access and the machine allows it.
 2. A seccomp filter refuses the system calls that would bypass the namespaces or hide the job's use
    of resources.
 3. The daemon measures the job's memory, disk and processes from outside, and kills the job if it
-   exceeds a limit (see `grid/worker/processes/watch.py`). Where it can, it also has the kernel
-   enforce those limits between two measurements.
+   exceeds a limit (see `grid/worker/processes/watch.py`). Where possible, the kernel also enforces
+   those limits between measurements.
 
 **The invariant.** A job can write only to its own folders and to folders that the owner has shared
 as writable. The daemon treats everything in those folders as untrusted. It never relies on a job's

@@ -1,4 +1,4 @@
-"""Writes the SELECT statements that fetch from a database only the data that a query needs.
+"""Writes the SELECT statements for a query's database tables. They fetch only the needed data.
 
 A task plans the query with DataFusion. Wherever the plan scans a database table, the task
 translates the scan's columns and filters into that database's SQL. For example, `SELECT name FROM t
@@ -47,7 +47,7 @@ def plan_reads(
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
         marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
-        # A scan in the plan shows the name under which its files were registered. Register each
+        # The plan labels each scan with the registered name of the scanned files. Register each
         # table under a unique marker, so that its scans can be found even inside views.
         for key, mark in marks.items():
             (folder / mark).mkdir()
@@ -109,9 +109,9 @@ class _StatementWriter:
 
     Any constant in the plan might then have been computed from the current time. The query runs
     some time after this plan was made, and by then such a constant has a later value. A test such
-    as `day >= constant` stays safe, because the plan's earlier value only fetches extra rows. When
-    this field is true, the only comparison that is passed on is therefore a lower bound on a date
-    or timestamp.
+    as `day >= constant` stays safe, because the plan's earlier value only fetches extra rows. If
+    this field is true, we therefore pass on a comparison only if it is such a lower bound. The
+    bound must be a date or timestamp.
     """
 
     def statement(self, scans: list[Any]) -> Statement:
