@@ -3,7 +3,7 @@
 A node finds other members of the grid by their ids, and it publishes and looks up small signed
 records. A contact is another peer's public key and UDP address. A record is stored on the peers
 whose ids are nearest to its key. Large grids store a second set of copies near the key's bitwise
-complement, and these two ids are called the key's places.
+complement. The key and its complement are called the key's places.
 
 - All background tasks run inside `Node.run`. When it ends, no task is left, and the nearest
   contacts have been notified that this peer is leaving.
@@ -59,8 +59,8 @@ OTHER_PLACE_S = 1.0
 for the peers at the other place. Those peers may be stalling on purpose.
 """
 WIDER_MAX = 64
-"""The maximum number of contacts in the second, wider search that `locate` makes if the first finds
-nothing.
+"""If its first search finds nothing, `locate` makes a wider search. This is the maximum number of
+contacts in that search.
 """
 GOODBYES_MAX = 64
 GOODBYE_S_MAX = 0.5
@@ -78,8 +78,8 @@ class _Published:
 class Node:
     """One peer's DHT node.
 
-    `rng` generates message ids, and the tokens that other peers must send back to prove their
-    addresses. An attacker must not be able to guess these values, so outside tests `rng` must be
+    `rng` generates message ids and tokens. Another peer proves its address by sending a token back.
+    An attacker must not be able to guess these values, so outside tests `rng` must be
     `random.SystemRandom()`, the default.
 
     `clock` returns the Unix time in seconds. `info` returns a description of this peer (at most 1
@@ -113,8 +113,8 @@ class Node:
         self.clock = clock
         self._info = info
         self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
-        """A function that takes a requester's id, and returns the description of this peer that the
-        requester should get. If it returns None, `info` is used.
+        """A function that chooses this peer's description for one requester. It takes the
+        requester's id. If it returns None, `info` is used.
         """
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)

@@ -4,7 +4,7 @@ Nothing in this package does I/O or reads a clock. Callers pass the current time
 
 Start with `identity.py` (a peer's key and id) and `membership.py` (certificates and roles).
 
-- `invite.py` defines the text with which a new machine joins.
+- `invite.py` defines the invite, a string that lets a new machine join.
 - `statements.py` defines signed admissions, revocations and other changes of membership.
   `roster.py` collects them, and `lineage.py` works out which members a revocation affects.
 - `trust.py` caches the certificate chains of other peers.

@@ -46,8 +46,8 @@ class Tuning:
     them.
     """
     reoffer_s: float = 900.0
-    """The interval at which a node resends each record whose key is near the node's id. The record
-    is sent to all peers that should store it.
+    """The interval at which a node resends its stored records. It resends a record only if the key
+    is near the node's id. The record goes to all peers that should store it.
     """
     republish_s_max: float = 600.0
     """The longest interval at which a node publishes its own records again. The interval starts at

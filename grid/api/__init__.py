@@ -1,8 +1,8 @@
 """The public API, and most of the code that runs in users' scripts and tasks.
 
-This package talks to the peer, which is the grid's daemon on this machine, with the messages in
-`grid.ipc.wire`. It runs in users' environments, so it imports only the standard library, msgspec,
-cloudpickle and platformdirs. Start with `calls.py`.
+The peer is the grid's daemon on this machine. This package talks to it with the messages in
+`grid.ipc.wire`. The package runs in users' environments, so it imports only the standard library,
+msgspec, cloudpickle and platformdirs. Start with `calls.py`.
 
 The modules behind the public names:
 

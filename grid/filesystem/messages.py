@@ -1,10 +1,10 @@
 """The requests that peers send each other about the `grid://` file system, and their answers.
 
-Each request is sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it.
-The docstrings use these terms:
+Each request is sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it. The
+docstrings use these terms:
 
 - The *catalogue* is the table that maps paths to contents. A group of peers replicates it with
-  Raft, and one of them is its *leader*.
+  Raft. One of those peers is the *leader*.
 - A *history* is one line of development of the catalogue. After a network split there can be
   several, which are merged later. A history that was started without a majority of the previous
   group is *provisional*.
@@ -25,8 +25,8 @@ from grid.replication.raft.messages import NodeId
 from grid.storage.blobs.blob import BlobId, blob_id
 
 BLOBS_MAX: Final = 2_000
-"""The maximum number of blobs that one message or event may list. Together with the ids of the
-peers that hold them, they take less than half a megabyte.
+"""The maximum number of blobs that one message or event may list. Such a list takes less than half
+a megabyte, including the ids of the blobs' holders.
 """
 VOTERS: Final = 5
 """The number of voting replicas of the catalogue. With five voters, the catalogue survives the loss
@@ -88,7 +88,7 @@ class Status(_Value, frozen=True):
 
     standing: Standing | None
     knows_files: bool
-    """True if the peer has started its part of the file system. Other peers take this as a sign
+    """True if the file system's service has started on the peer. Other peers take this as a sign
     that the grid has, or once had, a catalogue.
     """
     leaving: bool
@@ -113,8 +113,8 @@ class Status(_Value, frozen=True):
 class Row(_Value, frozen=True, gc=False):
     """One entry of a listing, which is a folder if `content` is None.
 
-    `signature` is set only if the entry is the signed definition of an SQL view, and the request
-    named that file itself and not its folder.
+    `signature` is set only for a file that holds the signed definition of an SQL view. It is left
+    out when the file's folder is listed, so the request must name the file itself.
     """
 
     path: str
@@ -242,10 +242,9 @@ class Hold(_Value, frozen=True, tag=9):
 class Release(_Value, frozen=True, tag=10):
     """Asks a peer to delete its copies of these blobs.
 
-    The leader decided on the deletion after receiving a `Status` from the peer, and `at_s` is the
-    time in the last such `Status`. A blob may have been used again since, without the leader's
-    knowledge. The peer therefore keeps any copy that was requested after `at_s`, or shortly before
-    it.
+    `at_s` is the time in the last `Status` that the leader had from this peer when it chose the
+    blobs. A blob may have been used again since, without the leader's knowledge. The peer therefore
+    keeps any copy that was requested after `at_s`, or shortly before it.
     """
 
     blobs: tuple[BlobId, ...]

@@ -58,8 +58,8 @@ class Peers:
         self.me = mesh.id
         self.mesh = mesh
         self.may_submit = may_submit
-        """A function that takes a peer's id, and returns whether that peer has the role to submit
-        jobs. It works for the local peer and for connected peers.
+        """A function that takes a peer's id, and returns whether that peer is allowed to submit
+        jobs. It can answer for the local peer and for connected peers.
         """
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
@@ -86,8 +86,8 @@ class Peers:
     async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
-        The local peer is included. The leader of the catalogue (the replicated list of files)
-        passes `standing`, a description of its Raft group, so that all peers learn who leads.
+        The local peer is included. The catalogue is the replicated list of files. Its leader passes
+        `standing`, which describes its Raft group. All peers thus learn who leads.
         """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()

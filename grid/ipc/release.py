@@ -3,14 +3,14 @@ daemon).
 
 Upgrading the package does not restart the peer, so for a while new commands talk to an old peer.
 Before its first request, a client therefore asks for the peer's version with the method `release`.
-Most requests still work, and the user sees one line of advice to restart the peer. However, a peer
-ignores parameters that it doesn't know. The client therefore refuses to send a request that the old
-peer would misread.
+An old peer still handles most requests correctly, and the user sees one line of advice to restart
+the peer. However, a peer ignores parameters that it doesn't know. The client therefore refuses to
+send a request that the old peer would misread.
 
 Worker processes load the package from disk when they start, so they too can be newer than the peer.
-This works as long as messages and fields are only ever added to `wire.py`. The peer itself imports
-a few modules lazily, and may fail if one was upgraded. An internal error in an older peer is thus
-reported with the advice to restart it.
+This is safe as long as messages and fields are only ever added to `wire.py`. The peer itself
+imports a few modules lazily, and may fail if one was upgraded. If an older peer has an internal
+error, the user is therefore advised to restart the peer.
 
 The two releases before 0.2.0 both call themselves 0.1.0, and lack the method `release`. Only the
 later of the two has the method `files`, which is how the client distinguishes them.
@@ -34,12 +34,12 @@ FIRST: Final = "0.1.0 (19180a6)"
 RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid join --service)"
 
 SINCE: Final[dict[str, str]] = dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED)
-"""The first release that correctly understands each of these requests from current clients.
+"""Maps a request to the oldest release that understands it as current clients send it.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer
 must not ignore. A new method needs no entry, since an older peer refuses it.
 
-The first release accepts the four methods listed here, but would misread them. It would drop a
+The release `FIRST` accepts the four methods listed here, but would misread them. It would drop a
 job's working folder, locale and network rules, and it identifies machines by different names.
 """
 

@@ -30,10 +30,10 @@ BUFFER = struct.Struct("<QQ")
 """A buffer's offset from the start of the segment, and its length."""
 MAGIC = b"g1"
 HAS_REFS = 1
-"""The flag for a segment whose values refer to stored objects or files."""
+"""This flag is set if the segment's values refer to stored objects or files."""
 HAS_FILES = 2
-"""The flag for a segment whose last chunk holds no value. That chunk instead lists the files that
-the segment's tasks wrote.
+"""This flag is set if the last chunk holds no value. That chunk instead lists the files that the
+segment's tasks wrote.
 """
 ALIGNMENT = 64
 """The alignment of buffers. It is the size of a cache line, which NumPy and Arrow prefer."""
@@ -43,7 +43,7 @@ ONE, MANY, CALL = 0, 1, CALLS
 a pair of `args` and `kwargs`, where `kwargs` may be None (`CALL`).
 """
 STORED = 3
-"""The kind of the segments that `grid.put` stores. Because the kind is part of the segment, a
-stored object never has the same hash as an argument or result of equal value. Discarding the stored
-object therefore never deletes that argument or result.
+"""The kind of the segments that `grid.put` stores. A segment's hash covers its kind. A stored
+object and an equal argument or result therefore have different hashes. Discarding the stored object
+therefore never deletes that argument or result.
 """

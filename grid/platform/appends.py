@@ -13,15 +13,16 @@ Linux can report such calls through seccomp user notification (see seccomp_unoti
 2. The worker passes the filter's listener, a file descriptor, to the fork server (the process that
    forked the worker). The worker can't listen itself, because C code may hold its GIL while opening
    a file. The listening process must also be an ancestor of the caller, because it reads the
-   caller's memory, and many systems let a process read only the memory of its descendants.
+   caller's memory. Many systems let a process read only the memory of its descendants.
 3. The kernel pauses each matching call. The fork server reads the path from the caller's memory. If
    the file is absent or empty, the fork server writes the path to the worker's log file. It then
    lets the call continue unchanged.
 4. The worker reads the log when the task has ended.
 
 This is bookkeeping, not a security measure. An ordinary user may install a filter only in a process
-that has given up the ability to gain privileges. Workers in the sandbox have done so. Doing the
-same outside the sandbox would break `sudo`, so there we install no filter and nothing is reported.
+that has given up the ability to gain privileges. Workers in the sandbox have done so. Giving up
+that ability outside the sandbox would break `sudo`, so there we install no filter and nothing is
+reported.
 """
 
 from __future__ import annotations
@@ -83,8 +84,9 @@ def connect(descriptor: int) -> None:
 
 
 def start(root: str, log: str) -> None:
-    """Start recording in the file `log` which new files below `root` are opened for appending. Do
-    nothing if the system can't report that.
+    """Start recording which new files below `root` are opened for appending.
+
+    The paths are written to the file `log`. Do nothing if the system can't report such calls.
 
     Call this at most once, before the process starts a thread.
     """
@@ -144,9 +146,10 @@ def _install_filter() -> int:
 def _instructions(abi: _Abi) -> list[tuple[int, int, int, int]]:
     """Return the filter's BPF program.
 
-    Each instruction holds a code, the number of instructions to skip if a test is true, the number
-    to skip if it is false, and an operand. The flags are the third argument of `openat` and the
-    second argument of `open`.
+    Each instruction holds a code, two jump distances and an operand. The first distance applies if
+    a test is true, and the second if it is false. A distance is the number of instructions to skip.
+
+    The flags such as O_APPEND are the third argument of `openat` and the second argument of `open`.
     """
     wanted = os.O_APPEND | os.O_CREAT
     return [

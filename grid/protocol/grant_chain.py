@@ -1,8 +1,8 @@
 """Proves that a peer received its tasks, directly or indirectly, from a job's leader.
 
 The leader is the peer that runs a job's script. Other peers, called helpers, run its tasks. Tasks
-are numbered within a stage, such as one call of `grid.map`. They move from peer to peer in a grant,
-which is a list of task ranges signed by the giving peer.
+are numbered within a stage, such as one call of `grid.map`. Tasks move from peer to peer in grants.
+A grant is a list of task ranges, signed by the giving peer.
 
 **The problem.** A helper may pass tasks on to another helper without asking the leader. The leader
 then gets results from a peer to which it never gave anything, and it must not accept them from just
@@ -14,14 +14,15 @@ chain, and forwards it to the leader before it reports on the tasks.
 
 **The invariants.**
 
-- A chain starts with a grant from the leader of the epoch (term of leadership) named in that grant.
-- Every other grant passes on only tasks that its signer was granted, and only with arguments whose
-  hashes a leader has signed.
+- Each grant names an epoch (term of leadership). A chain's first grant is signed by the leader of
+  that grant's epoch.
+- Every later grant passes on only tasks that its signer was granted. A leader must have signed the
+  hashes of the tasks' arguments.
 - A grant stays valid after its epoch, so that work in progress survives a change of leader.
 
 **An example.** Leader L grants tasks [0, 100) to B, and B grants [50, 100) to C. C sends L the
-chain (L to B, B to C), after which L accepts C's results for [50, 100). Had B granted [50, 200), C
-would have refused the grant, because nothing shows that B ever held [100, 200).
+chain (L to B, B to C). L then accepts C's results for [50, 100). Had B granted [50, 200), C would
+have refused the grant, because nothing shows that B ever held [100, 200).
 """
 
 from __future__ import annotations
@@ -151,7 +152,7 @@ class GrantTable:
                 )
 
     def forget(self, is_over: Callable[[int], bool]) -> None:
-        """Remove every stage for whose number `is_over` returns True."""
+        """Remove each stage if `is_over(stage)` returns True."""
         for table in self._granted.values():
             for stage in list(filter(is_over, table)):
                 del table[stage]
@@ -216,9 +217,9 @@ class HeldChains:
     def show(self, rng: random.Random) -> tuple[Signed, ...]:
         """Return one chain, as proof to another peer that this peer works on the job.
 
-        A chain is useless as proof if the leader that started it died before the job's log recorded
-        its leadership. The chain is therefore chosen at random, so that repeated attempts find a
-        valid one.
+        A leader may start a chain and die before the job's log records its leadership. Such a chain
+        is useless as proof. The returned chain is therefore chosen at random, so that repeated
+        attempts find a valid one.
 
         If this peer holds no tasks, return the chain that it received last. This peer may still
         need a proof, because a task may still be running here after it was reassigned to another

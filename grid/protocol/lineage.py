@@ -5,12 +5,12 @@ names the first replicas, but the leader replaces those that are lost. After a w
 original replicas may be left. A peer that knows only the spec must still be able to tell a real
 replica from a peer that merely claims to be one.
 
-**The approach.** When a leader enlists a new replica, it signs the pair (job, new peer). It appends
-that signature to the list that it received at its own enlistment, and gives the longer list to the
-new replica. This list is the new replica's lineage.
+**The approach.** When a leader enlists a new replica, it signs the pair (job, new peer). The leader
+received a list of such signatures when it was itself enlisted. It appends the new signature, and
+gives the longer list to the new replica. This list is the new replica's lineage.
 
-**The invariant.** Each entry of a valid lineage is signed by a peer that the spec names, or that an
-earlier entry enlists. So every replica has a lineage, and no peer can get one without the signature
+**The invariant.** In a valid lineage, each entry's signer is either named in the spec or enlisted
+by an earlier entry. So every replica has a lineage, and no peer can get one without the signature
 of a replica. A lineage does not show that the peer is still a replica.
 
 **An example.** The spec names A, B and C. Leader A enlists D, whose lineage is (A enlists D). Later

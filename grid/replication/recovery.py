@@ -66,9 +66,9 @@ EMPTY_S: Final = 45.0
 created, or the group is continuing without this replica.
 """
 STEADY_S: Final = 60.0
-"""After a period without a leader, a replica waits this long before it objects to another peer's
-claim to have taken over the job. The claim could be true: a branch may have been opened while the
-replica had no leader, and the branch's announcement may not have arrived yet.
+"""Another peer may claim to have taken over the job. After a period without a leader, a replica
+does not object to such claims for this long. The claim could be true: a branch may have been opened
+while the replica had no leader, and the branch's announcement may not have arrived yet.
 """
 log = logging.getLogger(__name__)
 
@@ -80,8 +80,9 @@ class Knowledge(Protocol):
     """
 
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
-        """Return the job's state, the job's leader, and the age in seconds of the announcement that
-        reported them.
+        """Return the job's announced `Standing`, its leader, and the announcement's age in seconds.
+
+        A `Standing` holds the branch, the epoch, the version and whether the job has ended.
 
         If there are rival announcements, the highest-ranking one is used. Returns None if no
         announcement of the job is known.
@@ -122,8 +123,8 @@ class QuorumRecovery:
         report.
         """
         self.may_be_superseded = found
-        """True if a branch may have been opened without this replica's knowledge, because the
-        replica was restarted, was suspended or had no leader for a while.
+        """True if a branch may have been opened without this replica's knowledge. That is possible
+        after a restart, a suspension or a period without a leader.
         """
         self._replica = replica
         self._clock = clock
@@ -241,8 +242,8 @@ class QuorumRecovery:
             await trio.sleep(SURVEY_S)
 
     def _led_elsewhere(self) -> bool:
-        """Return whether the job was recently announced by a leader that has all the entries that
-        this replica has committed.
+        """Return whether a leader recently announced the job and has all of this replica's
+        committed entries.
 
         If so, the job is alive, and this replica was merely replaced or is cut off.
         """
@@ -297,7 +298,7 @@ def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:
 
 
 def standing(replica: Replica, knowledge: Knowledge) -> Standing:
-    """Return the state of the replica's branch, in the form in which branches are compared."""
+    """Return the replica's `Standing`, the tuple by which branches are compared."""
     return replica.standing_branch, *base(replica, knowledge), replica.job_state.outcome is not None
 
 

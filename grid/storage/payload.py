@@ -67,8 +67,8 @@ class SharedFile(SpoolFile):
 
     The peer keeps its own descriptor of the block, because the process may exit first. `owners`
     counts the references in the peer, and `lent` counts the workers that are reading the block.
-    When both are zero, `released` is called once. Its argument is true if no worker still has the
-    block mapped, so that the process may reuse it.
+    When both are zero, `released` is called once. Its argument is true if every worker has unmapped
+    the block. The process may then reuse the block.
 
     `Spool.share` creates instances, and `Spool.close` closes any that remain when the job ends.
     """
@@ -229,7 +229,7 @@ class Spool:
         return FileSlice(file, 0, file.size)
 
     def close(self) -> None:
-        """Close all shared blocks, because the job has ended on this peer."""
+        """Close all shared blocks. Call this when the job has ended on this peer."""
         for file in self._shared.values():
             file.close()
         self._shared.clear()

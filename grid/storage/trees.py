@@ -1,4 +1,4 @@
-"""Walks, reads and removes folder trees that an untrusted job may be changing at the same time.
+"""Walks, reads and removes folder trees while an untrusted job may be changing them.
 
 - The job could replace any part of a path with a symbolic link at any moment. Every step therefore
   opens a single name relative to an open folder, and refuses to follow a link.

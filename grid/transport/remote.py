@@ -1,4 +1,4 @@
-"""The state that `grid.transport.mesh` keeps for each other peer.
+"""The connection state that `grid.transport.mesh` keeps for each remote peer.
 
 A link is a running connection. A peer has at most one control link, for messages and requests. It
 can also have links for transferring blobs (stored files).
@@ -17,7 +17,7 @@ from grid.transport.link import Link
 
 
 class Dial:
-    """One attempt to connect to a peer, which all tasks that need the connection share."""
+    """One attempt to connect to a peer. All tasks that need the connection share this attempt."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -43,8 +43,8 @@ class Remote:
         self.up = trio.lowlevel.ParkingLot()
         """The tasks that are waiting for a control link."""
         self.unreported_links: deque[Link] = deque()
-        """The control links, open or closed, whose end the mesh has not yet reported to the rest of
-        the daemon, oldest first.
+        """The control links, open or closed, oldest first. A link stays here until the mesh has
+        reported its end to the rest of the daemon.
         """
         self.dial: Dial | None = None
         self.wanted = False

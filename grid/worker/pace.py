@@ -5,9 +5,9 @@ small bundles spread the work more evenly, so a bundle aims at `GRAIN_S` seconds
 (one `map`, or the submitted calls of one function) has a `Pace` that estimates the duration of its
 tasks.
 
-- Until a stage has a measurement, a bundle normally has one task. The exception is a function that
-  an earlier stage has called. Its bundles are sized from that stage's estimate, and aim at
-  `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
+- Until a stage has a measurement, a bundle normally has one task. The exception is a stage that
+  calls the same function as an earlier stage. Its bundles are sized from the earlier stage's
+  estimate. They aim at `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
 - Once there are measurements, bundles grow by at most a factor of `GROWTH` at a time.
 - Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
   too small to be worth its messages.
@@ -23,18 +23,19 @@ from typing import Final
 from grid.protocol import limits
 
 GROWTH: Final = 16
-"""A new bundle has at most this many times the tasks of the largest batch measured so far."""
+"""A new bundle is at most this many times as large as the largest batch measured so far."""
 SHARE_S_MIN: Final = 0.0005
 """The least work in a bundle near the end of a stage. Each bundle wakes two processes and needs two
 messages, which takes about this long. Smaller bundles would cost more time than they save.
 """
 EXPECTED_S: Final = 0.005
-"""The seconds of work in a bundle whose size is based only on an earlier stage's estimate. If the
-tasks turn out to be slower, the worker returns those that it has not started (see
-`Reporter.give_back`).
+"""The seconds of work in a bundle when only an earlier stage's estimate is available. If the tasks
+turn out to be slower, the worker returns those that it has not started (see `Reporter.give_back`).
 """
 DECAY: Final = 0.7
-"""The weight that older measurements keep each time another `GRAIN_S` of work is measured."""
+"""The factor by which older measurements fade. It is applied once for each `GRAIN_S` of newly
+measured work.
+"""
 
 
 class Pace:

@@ -6,19 +6,19 @@ they may be slow, or submit tasks and wait for the results. The reader therefore
 passes finished futures to `Callbacks.complete` instead. To settle a future means to mark it as done
 and to wake the threads that wait for it.
 
-Scripts are written for the standard process pool, where one thread settles a future, runs its
-callbacks, and only then settles the next future. A script that has seen its last result may
-therefore assume that the callbacks of all earlier results have run. To keep that order, the
-callback thread settles a future if the future has callbacks, or if any callbacks are still queued.
-Otherwise the reader settles the future at once, which saves a switch between threads.
+Scripts are written for the standard process pool. There, one thread settles a future and runs its
+callbacks before it settles the next future. A script that has seen its last result may therefore
+assume that the callbacks of all earlier results have run. To keep that order, the callback thread
+settles a future if the future has callbacks, or if any callbacks are still queued. Otherwise the
+reader settles the future at once, which saves a switch between threads.
 
 In the standard pool, a callback that waits for another future blocks for ever. We allow such waits:
 while a callback waits for another future, finished futures are settled at once and only their
 callbacks are queued.
 
-`Callbacks` also counts backlogs. A backlog holds the calls that an `Executor` with `max_workers`
-has not sent yet. Like callbacks, backlogs lead to further calls, so the script must not exit before
-all backlogs have ended.
+`Callbacks` also counts backlogs. An `Executor` with `max_workers` holds back some calls, and those
+unsent calls are its backlog. Like callbacks, backlogs lead to further calls, so the script must not
+exit before all backlogs have ended.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ The approach: The files that were submitted with the job form the base snapshot.
 the job starts with its own copy of that snapshot. Changes to files then follow the calls and their
 results:
 
-1. When a process makes a call, it stores its recent changes as a layer. A layer is a blob (a file
-   that the grid stores under its hash) with a list of changes (`layers.py`). The call names all of
-   the caller's layers so far.
+1. When a process makes a call, it stores its recent changes as a layer. A layer is a list of
+   changes (`layers.py`). It is stored as a blob, which is a file named by its hash. The call lists
+   all layers that the caller has made so far.
 2. Before a worker runs the call's tasks, it applies these layers to its copy (`Folder.enter`).
 3. After a task, the worker collects the task's changes and undoes them (`Folder.take`). The changes
    are sent with the task's result, so they are discarded if the result is.
@@ -101,12 +101,14 @@ class Folder:
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
         self._deferred: dict[str, tuple[str, int]] = {}
-        """The hash and size of the blob of each large file that hasn't been downloaded yet."""
+        """The large files that haven't been downloaded yet. Each name maps to a blob's hash and
+        size.
+        """
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}
-        """The state of each file at the time when the task passed it to `grid.store`, by real
-        path.
+        """The files that the task has passed to `grid.store`. Each real path maps to the file's
+        state at the time of that call.
         """
         self._logs: dict[str, None] = {}
         """The paths of the SQLite write-ahead logs in the caller's layers."""
@@ -165,8 +167,8 @@ class Folder:
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         opens.complete()
         held = open_inodes(self.copy.root)
-        # Without inotify, the kernel doesn't report which files were read before they were written,
-        # so use the record that `opens` keeps of the files that Python code opened.
+        # Without inotify, the kernel doesn't report which files were read before they were written.
+        # Fall back on the module `opens`, which records the files that Python code opens.
         if not self.copy.watch.active:
             events = events | {
                 name: watcher.READ_FIRST
@@ -304,7 +306,7 @@ class Folder:
                 self.copy.watch.follow([name])
 
     def removed(self) -> list[str]:
-        """Return the paths that the base snapshot has and this copy lacks.
+        """Return the paths that are in the base snapshot but are missing from this copy.
 
         A removed folder is listed without its contents.
         """
@@ -335,8 +337,8 @@ class Folder:
             self._apply_layer(Ref[list[Change]](*layer[:2]).get())
             self._layers = *self._layers, layer
         self._layers = layers
-        # A layer may have removed the folder that contained a file which a task left open, so read
-        # the state of those files again.
+        # Tasks may have left files open, and a layer may have removed the folders of those files.
+        # Read the state of those files again.
         for name in self._left_open:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
@@ -405,7 +407,7 @@ class Folder:
     # ---- deferred files: large files of the caller that are downloaded on demand ----
 
     def fetching(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call` so that it is retried after downloading any deferred file that it needs.
+        """Return a wrapper that downloads any deferred file that `call` needs, and retries.
 
         A deferred file is represented by a dangling link, so a task that opens the file fails.
         """
@@ -512,7 +514,7 @@ def begin(root: str, base_snapshot: str, worker: bool) -> None:
 
 
 def report_removed(beside: str) -> None:
-    """Warn that files which the script removed from its own copy still exist in the user's folder.
+    """Warn if the script removed files from its copy, since they remain in the user's folder.
 
     This runs when the script ends. Paths are shown relative to the folder `beside`.
     """
@@ -537,7 +539,7 @@ def _after_truncate(call: patches.Call) -> None:
 
 
 def begin_in_user_folder(root: str, name: str) -> None:
-    """Apply tasks' changes directly to the user's folder `root`, as `grid.connect` does.
+    """Make tasks' changes go directly to the user's folder `root`. This is for `grid.connect`.
 
     `name` is the relative path that this folder has within the workers' copies.
     """

@@ -9,8 +9,8 @@ workers, and in which they are stored. Each task's value in a segment is called 
 - Large buffers are aligned to ALIGNMENT bytes, so that arrays can use a memory-mapped segment
   without a copy.
 - A segment's bytes depend only on its items.
-- Each class that the script defines is stored once per segment. An item refers to the class by a
-  hash of its pickle, so an item can be hashed without reading the pickled classes.
+- Each class that the script defines is stored once per segment. An item refers to a class by the
+  hash of the class's pickle. An item can therefore be hashed without reading the pickled classes.
 
 A result can also carry file changes, which describe the files that the task wrote.
 """
@@ -88,8 +88,9 @@ class SegmentWriter:
         pickled together are counted only after `flush`.
         """
         self.reads: list[Read] = []
-        """The reads of at least READ_BYTES_MIN that the segment's tasks will make from blobs
-        (stored files). Each entry starts with the position of the task's item in the segment.
+        """The large reads from blobs (stored files) that the segment's tasks will make. Each has at
+        least READ_BYTES_MIN bytes. Each entry starts with the position of the task's item in the
+        segment.
         """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
@@ -233,8 +234,13 @@ def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], t
 class Segment(NamedTuple):
     """The loaded items of a segment.
 
-    `kind` is ONE if each item is a single argument, MANY if it is a tuple of arguments, and CALL if
-    it is a pair of `args` and `kwargs`. `has_refs` is true if an item needs a blob.
+    `kind` says what each item is:
+
+    - ONE: a single argument.
+    - MANY: a tuple of arguments.
+    - CALL: a pair of `args` and `kwargs`.
+
+    `has_refs` is true if an item needs a blob.
     """
 
     kind: int
@@ -424,10 +430,10 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
     """Return a segment that holds a task's exception and the task's file changes, `files`.
 
     The pickled exception must fit into EXCEPTION_BYTES_MAX, and unpickling it must give an
-    exception of the original type. If either check fails, up to two more attempts are made, in
-    which attributes that are large or can't be pickled are replaced with placeholders. If those
-    attempts fail too, the segment holds None instead of the exception. If there is neither a usable
-    exception nor a file change, the result is b"".
+    exception of the original type. If either check fails, up to two more attempts are made. They
+    replace large or unpicklable attributes with placeholders. If those attempts fail too, the
+    segment holds None instead of the exception. If there is neither a usable exception nor a file
+    change, the result is b"".
     """
     for part_bytes in (None, EXCEPTION_BYTES_MAX // 16, 0) if error is not None else ():
         limit.part_bytes = part_bytes

@@ -1,13 +1,14 @@
 """Assigns the events of a stream to time windows, and decides when a window is complete.
 
 Tasks call `aggregate` on chunks of consecutive records, and the script merges their results in
-`OpenWindows`. This module does no I/O and never reads the clock, since all times are those of the
+`OpenWindows`. This module does no I/O and never reads the clock, since all times come from the
 events.
 
 - Window number k covers [k * slide, k * slide + size), in seconds since 1970.
-- Events have a defined order only within a partition, such as one file of a folder. An event is too
-  late for a window if a preceding event of its partition has a time at least `lateness` past the
-  window's end. This rule doesn't depend on how the records are divided into batches and chunks.
+- Events have a defined order only within a partition, such as one file of a folder. An event at
+  least `lateness` past a window's end closes that window for its partition. The partition's
+  subsequent events are too late for that window. This rule doesn't depend on how the records are
+  divided into batches and chunks.
 - A window is complete when the watermark reaches its end, and it accepts no events after that. The
   watermark is the latest event time minus `lateness`. While some partitions have unread records,
   the latest event time is taken from whichever of those partitions is furthest behind.

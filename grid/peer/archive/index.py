@@ -1,8 +1,8 @@
 """An append-only file with one line per job, which the archive uses to list ended jobs quickly.
 
-The archive is this machine's store of ended jobs. It has two index files: one for the jobs that it
-keeps, and one for the jobs that it has removed. A line has three fields, separated by tabs: a
-checksum, the job's `Entry` as JSON, and further details as JSON. Only the small `Entry` stays in
+The archive is this machine's store of ended jobs. It has two index files. One lists the jobs that
+are still stored, and the other lists the removed jobs. A line has three fields, separated by tabs:
+a checksum, the job's `Entry` as JSON, and further details as JSON. Only the small `Entry` stays in
 memory. The details are read from the file when they are needed.
 
 If a job has several lines, the last one is used. A line with a wrong checksum is skipped, so damage
@@ -139,8 +139,8 @@ class Index:
     def _read(self, jobs: Iterable[JobId]) -> Iterator[tuple[JobId, bytes]]:
         """Yield each job with its line, skipping damaged lines.
 
-        Another program may have replaced the file since it was loaded, so each line is also checked
-        to belong to the expected job.
+        Another program may have replaced the file since it was loaded, so we also check that each
+        line belongs to the expected job.
         """
         with contextlib.ExitStack() as stack:
             file = None

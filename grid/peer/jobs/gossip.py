@@ -1,9 +1,9 @@
 """Spreads announcements of jobs through the grid, and chooses the neighbours to send them to.
 
 A job's leader (the peer that runs its script) signs an announcement of the job's state and sends it
-to its neighbours. Each peer verifies a new announcement once, stores it on its board (its table of
-known jobs), and forwards it once. In this way every peer learns which jobs exist and who leads
-them.
+to its neighbours. Each peer has a board, which is its table of known jobs. A peer verifies a new
+announcement once, stores it on the board, and forwards it once. In this way every peer learns which
+jobs exist and who leads them.
 
 Each peer stays connected to up to `limits.NEIGHBOURS` others, which in a small grid is all of them.
 Half of the neighbours are the peers nearest by id, which keeps the graph connected. The rest are
@@ -85,9 +85,9 @@ class Gossip:
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
         """Verify an announcement, store it, and forward it if it is new.
 
-        `by` is the neighbour that sent it, or None if it is this peer's own. If the announcement
-        names a new leader, accepting it can be delayed until the job's replicas (the peers that
-        store its log) have confirmed that leader. Raises RefusedError, BadSignature,
+        `by` is the neighbour that sent it, or None if it is this peer's own. An announcement that
+        names a new leader may be accepted only later. The job's replicas (the peers that store its
+        log) may first have to confirm that leader. Raises RefusedError, BadSignature,
         MembershipError or CodecError if the announcement is invalid.
         """
         job = job_id(announcement.spec.payload)
@@ -137,9 +137,9 @@ class Gossip:
                 if peer != by and peer != announcement.leader:
                     self.outgoing.post(peer, announcement)
         if end is not None and end.branch.name != entry.announcement.branch.name:
-            # The ending that this peer knew, `end`, has been replaced by that of another branch.
-            # Peers on the other branch's side of the split may never have heard of `end`, so send
-            # it to all neighbours.
+            # This peer knew the ending `end`, and another branch's ending has replaced it. Peers on
+            # the other side of the split may never have heard of `end`, so send it to all
+            # neighbours.
             for peer in self.mesh.neighbours():
                 self.outgoing.post(peer, end)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):

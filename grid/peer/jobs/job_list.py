@@ -33,8 +33,8 @@ ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
-"""The maximum number of machines that a job's row names. They are the leader and the busiest other
-peers.
+"""The maximum number of machines in a job's row. The row lists the job's leader and the busiest
+other peers.
 """
 ROWS_BYTES_MAX: Final = 3 << 20
 """The maximum size of the list, chosen so that the list fits into one reply. This is enough for

@@ -5,7 +5,8 @@ set of signed statements that admit, extend and revoke members, and every peer h
 `dht/core/roster.py` has the roster's rules, and docs/start/members.md explains them for users.
 
 - `membership.py` joins or founds a grid before the peer starts, and stores the result.
-- `members.py` builds the parts that run inside the peer, and acts on revocations. Read it first.
+- `members.py` builds this package's objects for the running peer, and acts on revocations. Read it
+  first.
 - `sync.py` keeps the roster the same on all peers.
 - `admission.py` makes invites, and admits the machines that present them.
 - `renewal.py` keeps this machine's certificate valid.

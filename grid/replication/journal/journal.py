@@ -13,8 +13,8 @@ over the old one, and syncs the folder. The file is rewritten in three cases:
 
 - A write has failed. The rewrite is retried until it succeeds. Meanwhile the replica sends no
   messages, and its group continues without it.
-- The journal is opened, because the previous process may have crashed between a write and its
-  fsync.
+- The journal is being opened. A rewrite is needed because the previous process may have crashed
+  between a write and its fsync.
 - A snapshot is stored. This is the only way in which old records are removed.
 """
 
@@ -51,8 +51,8 @@ RETRY_S: Final = 1.0
 log = logging.getLogger(__name__)
 
 FaultHook = Callable[[str], None]
-"""A function that is called with the name of each step of a write, so that tests can simulate a
-crash at that step.
+"""A function that lets tests simulate a crash during a write. It is called at each step with the
+step's name.
 """
 
 

@@ -4,12 +4,13 @@
 Section numbers refer to Diego Ongaro's dissertation on Raft.
 
 - A leader never overwrites or deletes entries in its log (3.5).
-- It commits an entry by counting copies only if the entry is from its own term (3.6.2). It begins
-  its term with a no-op entry, so that older entries are committed together with the no-op (6.4).
-- It steps down if a majority has not answered for an election timeout (6.2). The time for which it
-  may still lead without a further answer is called its lease.
-- It adds or removes one voter at a time. It first waits until the previous change and an entry from
-  its own term are committed (4.1, with the correction published on raft-dev in July 2015).
+- It commits an entry once a majority has stored it. This rule applies only to entries from the
+  leader's own term (3.6.2). The leader begins its term with a no-op entry, so that older entries
+  are committed together with the no-op (6.4).
+- It steps down if a majority has not answered for an election timeout (6.2). The time that is left
+  until then is called its lease.
+- It adds or removes one voter at a time. The previous change must be committed first, and so must
+  an entry from the leader's own term (4.1, with the correction published on raft-dev in July 2015).
 - It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
   counts towards the majority only once that write has finished.
 """
@@ -46,7 +47,9 @@ from grid.replication.raft.progress import Mode, Progress
 
 
 class LeaderRole(RaftBase):
-    """The part of a Raft member that leads. Its state is empty while the member is not leader."""
+    """The part of a Raft member that leads. While the member is not the leader, it tracks no
+    followers.
+    """
 
     progress: dict[NodeId, Progress]
     """The replication state of every other member of the current configuration."""
@@ -89,10 +92,10 @@ class LeaderRole(RaftBase):
         """Return the time at which this leader's lease ends, or -inf if this member is not the
         leader.
 
-        The lease lasts for one election timeout. It starts at the time when the leader sent the
-        latest message that a majority has answered. Its only purpose is to make a leader that has
-        lost its majority step down promptly. Unlike in some Raft implementations, the lease is
-        never used to serve reads without asking a majority.
+        The lease lasts for one election timeout. Take the latest message that a majority has
+        answered: the lease starts when that message was sent. The lease only ensures that a leader
+        steps down promptly after losing its majority. Unlike in some Raft implementations, the
+        lease is never used to serve reads without asking a majority.
         """
         if self.role is not Role.LEADER:
             return -math.inf
@@ -112,11 +115,11 @@ class LeaderRole(RaftBase):
             self._become_follower(self.term, None, Why.LOST_QUORUM)
 
     def _resign(self, among: tuple[bytes, ...] = ()) -> None:
-        """Step down, and ask the voter whose log is most up to date to start an election at once
-        (3.10).
+        """Step down, and ask the most up-to-date voter to start an election at once (3.10).
 
-        If `among` is not empty, it lists the ids of the peers (machines) whose voters may be
-        chosen. If the chosen voter cannot win, an ordinary election follows after the timeout.
+        Each voter runs on a peer (a machine). If `among` is not empty, the chosen voter must run on
+        one of the peers in `among`. If the chosen voter cannot win, an ordinary election follows
+        after the timeout.
         """
         if self.role is not Role.LEADER:
             return

@@ -6,9 +6,9 @@ tasks that read large blobs. A blob is a stored file or object. The method is de
 
 - A peer first gets the tasks for which no other peer has significantly more of the input. Next, it
   gets the tasks that read little data.
-- A peer gets any other task only if moving the data is faster than waiting for a peer that has the
-  data, or if it has already been idle for as long as the move would take. The second condition
-  ensures that no task waits forever.
+- A peer gets any other task in only two cases. In the first, moving the data is faster than waiting
+  for a peer that has it. In the second, the peer has already been idle for as long as the move
+  would take. The second case ensures that no task waits forever.
 - A task is placed only once. If it returns to the queue because it was lost or late, any peer may
   run it.
 
@@ -81,7 +81,7 @@ class _Stage:
 
 
 class Locality:
-    """The tasks of one job that run better on some peers than on others.
+    """Tracks those tasks of one job that run faster on some peers than on others.
 
     `stage in locality` is True if the stage has such tasks. `holders` returns the peers that have a
     blob, and `bytes_per_s` returns the speed at which blobs move between peers.
@@ -91,8 +91,9 @@ class Locality:
         self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]
     ) -> None:
         self.retry_s = math.inf
-        """The earliest time at which a peer that was refused a task will have waited long enough to
-        get it. The caller resets this to infinity after it has offered the tasks again.
+        """A peer that was refused a task gets it after waiting long enough. This is the earliest
+        time at which such a wait ends. The caller resets this to infinity after it has offered the
+        tasks again.
         """
         self._holders = holders
         self._bytes_per_s = bytes_per_s

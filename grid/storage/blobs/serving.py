@@ -44,7 +44,7 @@ SWARMS_MAX = 64
 """The number of blobs for which the server remembers the downloading peers."""
 FETCHING_MAX = 64
 """The number of downloading peers that are remembered for each blob. Each answer names only the
-peers that asked most recently. Those change from one answer to the next, so over time all
+peers that asked most recently. Those peers change from one answer to the next, so over time all
 downloading peers learn of each other.
 """
 PEERS_NAMED = 8

@@ -3,15 +3,17 @@
 The real scheduler runs on the job's leader, the peer that runs the script. On a helper, the
 `TaskRunner` reports to a `RemoteScheduler` instead. This object queues the tasks that arrive in
 grants (signed lists of tasks, see `grants.py`), and sends results and printed output to the leader.
-A task is identified by its stage (one `map`, or the calls of one function) and its index.
+A stage is one `map`, or the calls of one function. A task is identified by its stage and its index
+in that stage.
 
 - Results are kept until the leader acknowledges them. They are sent again after a reconnection, or
   if no acknowledgement arrives for `RESEND_S`.
 - Each heartbeat lists ("claims") every task for which this peer is responsible, and the leader
   reassigns tasks that no peer claims. This peer claims tasks that are queued, running, finished but
   not acknowledged, or being granted to another helper.
-- A task may make grid calls of its own (nested calls), whose messages are relayed to the leader.
-  Those messages may be lost when the leader's connection ends, so the task's worker is then killed.
+- A task may make grid calls of its own (nested calls). Messages about those calls are relayed to
+  the leader, and may be lost if the connection to the leader ends. The task's worker is killed in
+  that case.
 - When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
   results are sent to the new leader.
 """
@@ -172,7 +174,7 @@ class RemoteScheduler:
         return Have(self.job, blobs, (), sizes, tasks)
 
     def reconnected(self) -> None:
-        """Resend all unacknowledged messages, because the leader's connection is restored."""
+        """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
         for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
             self._post(message)
 
@@ -256,8 +258,9 @@ class RemoteScheduler:
         self.completions.failure(report)
 
     def _segment(self, stage: int, index: int) -> bytes:
-        """Return the id of the segment (block of pickled arguments) that has a task's arguments, or
-        b"" if this peer doesn't have it.
+        """Return the id of the segment that holds a task's arguments.
+
+        A segment is a block of pickled arguments. Return b"" if this peer doesn't have the segment.
         """
         known = self.runner.store.stages[stage]
         segment = known.segments.at(index)
@@ -358,7 +361,7 @@ class RemoteScheduler:
                 raise RefusedError(f"a helper does not accept {type(message).__name__} messages")
 
     def _checkpointed(self, message: Release) -> None:
-        """Free the stages and blobs that are obsolete because the script has saved a checkpoint."""
+        """Free the stages and blobs that the script's checkpoint has made obsolete."""
         store, granted = self.runner.store, {work.stage for work in self.granter.held()}
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.

@@ -56,8 +56,8 @@ def prepare_worker() -> None:
     variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}
     if limit:
         variables["MIMALLOC_ALLOW_THP"] = "0"
-    # Use one thread, except when the script runs without a grid (`setup.logged` is then false) and
-    # without a memory limit. In that exceptional case, one task is allowed to use all cores.
+    # Normally a task uses one thread. It may use all cores if there is no memory limit and the
+    # script runs without a grid. `setup.logged` is false when there is no grid.
     if limit or session.setup.logged:
         variables["TOKIO_WORKER_THREADS"] = "1"
     for name, value in variables.items():
