@@ -5,8 +5,8 @@ machine. In that reply, "peers" lists the grid's machines and "news" lists recen
 functions return styled lines and print nothing.
 
 The overview adapts to the terminal's size. If there are too many machines for one line each, they
-are arranged in columns. If jobs or machines still don't fit, a last line gives their number and the
-command that lists them all.
+are arranged in columns. If some jobs or machines still don't fit, a last line counts them. It also
+gives the command that lists them all.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ JOBS_LEAST = 4
 """The number of jobs for which room is reserved, however many machines there are."""
 NEWS_MOST = 4
 UPDATES_MOST = 3
-"""The maximum number of machines for which the overview explains why they should be updated."""
+"""The overview explains why a machine needs an update, but for at most this many machines."""
 LIVE_STATES = ("running", "pending")
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24
@@ -374,8 +374,9 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
-    """Return the remark that a terminal shows beside a machine. If the machine needs an update, the
-    remark omits the reason, because `_updates` shows it below the table.
+    """Return the remark that a terminal shows beside a machine.
+
+    The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
     """
     text, style = _condition(peer, jobs)
     if not peer.get("update"):

@@ -1,7 +1,7 @@
 """The in-memory store for the DHT records that this peer holds on behalf of the grid.
 
 The member that signed a record is its issuer. Callers verify a record's signature before they store
-it, and the record is dropped after its signed expiry time.
+the record. Each record has a signed expiry time, and is dropped when it expires.
 
 - The constants below bound the number of keys, the records under one key, the total size, and the
   share of each issuer.
@@ -23,8 +23,8 @@ from dht.core.membership import Chain
 from dht.core.records import Record, RecordError, Validator, antipode, supersedes
 
 KEYS_MAX = 4_096
-"""The maximum number of keys in the store. It suffices for a few hundred jobs and the invites of a
-thousand peers.
+"""The maximum number of keys in the store. This is enough for a few hundred jobs, plus the invites
+of a thousand peers.
 """
 RECORDS_PER_KEY_MAX = 64
 """The maximum number of records under one key, over all issuers and kinds. Normal use needs

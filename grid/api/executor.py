@@ -6,8 +6,8 @@ standard documentation of executors. It makes its calls through `grid.api.calls`
 If `max_workers` is set, at most that many calls are on the grid at a time. The other calls wait in
 a backlog, where they can still be cancelled. When a call ends, some thread must send the next one:
 
-- The reader, which is the thread that receives all results, can't do it. Sending pickles the
-  arguments, which runs the user's code, and the reader must never do that.
+- The reader, which is the thread that receives all results, can't do it. To send a call, a thread
+  must pickle its arguments. Pickling runs the user's code, and the reader must never run that code.
 - The thread that runs callbacks can't do it either, because a callback may be waiting for the next
   call.
 
@@ -87,7 +87,7 @@ class _Call(NamedTuple):
 
 
 class _EarlierNames(TypedDict, total=False):
-    """Keywords of `Executor` that programs written for the first release may pass.
+    """The keywords that `Executor` accepts for compatibility with the first release.
 
     In that release, the only parameter of `Executor` was `call_options`. Programs passed it either
     as the first argument or by keyword. `Executor` therefore accepts options in place of its first
@@ -107,8 +107,8 @@ class Executor(concurrent.futures.Executor):
 
     - `max_workers` is the largest number of this executor's calls that run at a time. With None,
       only the grid's slots limit them.
-    - `initializer` is called with the arguments `initargs` in each worker process, before the first
-      of this executor's calls that runs there. If it fails, the calls raise
+    - `initializer` is called with the arguments `initargs` in each worker process. It runs before
+      that process runs any of this executor's calls. If it fails, the calls raise
       `concurrent.futures.BrokenExecutor`.
     - `options` is the result of `grid.options`, and applies to all calls. It may also be passed as
       the first argument, or under the name `call_options`.
@@ -163,8 +163,8 @@ class Executor(concurrent.futures.Executor):
         # These are the unfinished futures, by `id()`, in the order of their calls.
         self._futures: dict[int, GridFuture] = {}
         self._printed: list[int] = []
-        """The numbers that identify the calls which ended before their printed output was shown.
-        `shutdown` shows that output.
+        """The ids of calls that have ended, but still have printed output to show. `shutdown` shows
+        that output.
         """
         self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
@@ -247,8 +247,9 @@ class Executor(concurrent.futures.Executor):
         """Accept no further calls, and wait for the unfinished ones if `wait` is true.
 
         `cancel_futures=True` cancels the calls that have not started. Without `max_workers`, the
-        executor can't see which calls have started. It then keeps the oldest `grid.slots()`
-        submitted calls, and cancels the other calls and all unfinished maps.
+        executor can't see which calls have started. In that case, it keeps as many of the oldest
+        submitted calls as `grid.slots()` returns. It cancels the other calls and all unfinished
+        maps.
         """
         with self._lock:
             self._closed = True
@@ -363,7 +364,9 @@ class Executor(concurrent.futures.Executor):
             session.callbacks.end_backlog()
 
     def _send(self, session: Session, call: _Call) -> None:
-        """Send a call that `_running` already counts. An error in sending is set on its future."""
+        """Send a call that `_running` already counts. If sending fails, set the error on the
+        future.
+        """
         if not call.future.begin():
             with self._lock:
                 self._running -= 1

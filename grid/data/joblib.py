@@ -6,9 +6,9 @@ The backend runs in the user's script and submits joblib's calls as tasks. It fo
   results of identical calls. The submitted calls must therefore depend neither on the clock nor on
   which peers are online. For this reason the backend doesn't use joblib's batching by duration. The
   grid groups short tasks by itself.
-- joblib's completion callbacks run in a dedicated thread. They take a lock that joblib also holds
-  while it submits, and submitting may wait for the thread that completes futures. Running the
-  callbacks in the thread that completes futures could therefore deadlock.
+- joblib's completion callbacks run in a dedicated thread. Running them in the thread that completes
+  futures could deadlock. The callbacks take a lock, and joblib holds the same lock while it submits
+  a call. Submitting may in turn wait for the thread that completes futures.
 """
 
 from __future__ import annotations
@@ -190,8 +190,8 @@ class _Run:
             self._done.put(self._done.get())
             # A restarted script must handle the futures in the same order as its first run did, so
             # the queue is sorted by order of completion. `_launch` can add several futures that are
-            # already done. It holds the lock meanwhile, so we take the lock to wait for all of them
-            # before we pick the earliest.
+            # already done. It holds the lock until it has added all of them. We therefore take the
+            # lock before we pick the earliest.
             with self._lock:
                 if self._closed:
                     return

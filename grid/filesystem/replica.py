@@ -1,16 +1,16 @@
 """One peer's replica of the catalogue, which lists the files in the grid:// file system.
 
-The catalogue is built from a log of changes that several peers (machines) replicate with Raft. This
-module applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
+The catalogue is built from a log of changes. Several peers (machines) replicate the log with Raft.
+This module applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
 `grid.replication`. `group.py` creates and stops replicas in the peer's daemon.
 
-The catalogue must survive even the loss of a majority, after which the survivors continue from
-their own logs. That leads to two differences from plain Raft:
+The catalogue must survive even if a majority of these peers is lost. The survivors then continue
+from their own logs. That leads to two differences from plain Raft:
 
-- Before the leader acknowledges a change, it waits not only for a majority but also, for a limited
-  time, for every other responsive member. Any survivor is then likely to have the change.
+- The leader waits for a majority before it acknowledges a change. For a limited time, it also waits
+  for every other responsive member. Any survivor is then likely to have the change.
 - A replica without a leader cannot tell which of its entries are committed. `latest` therefore
-  includes all of them.
+  includes all entries.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ from grid.storage.blobs.disk import Disk
 STRAGGLER_S: Final = 5.0
 """The maximum time to wait for the remaining responsive members after a change is committed."""
 POLL_S: Final = 0.002
-"""The interval at which those members' progress is polled. Polling is needed because Raft reports
-only that a majority has an entry, and not when the other members have it.
+"""The interval at which those members' progress is polled. Raft reports only when a majority has an
+entry. It doesn't report when the other members get the entry, so we must poll.
 """
 
 
@@ -80,8 +80,8 @@ class CatalogueReplica:
         is full, or no other peer is willing to join.
         """
         self.united = False
-        """True if this replica leads, and found no other history to merge with when it last asked
-        all peers for their status.
+        """True if this replica leads and has found no other history to merge with. The value
+        reflects the last time that it asked all peers for their status.
         """
         self.raft, first = Raft.restart(journal.info.node, journal.durable, rng, boot_time_s())
         self._batch = Batch()
@@ -188,10 +188,10 @@ class CatalogueReplica:
                 self._compact = True
             case fx.SteppedDown():
                 self._step_down()
-        # If the snapshot would be too large, compacting the log is postponed. That can happen only
-        # while the catalogue has records of contents that no file uses any more, or is in the
-        # middle of a merge with another history. Both are temporary, so the catalogue will shrink
-        # again.
+        # If the snapshot would be too large, compacting the log is postponed. That can happen in
+        # only two cases. The catalogue may still have records of contents that no file uses. Or it
+        # may be in the middle of a merge with another history. Both are temporary, so the catalogue
+        # will shrink again.
         if self._compact and len(snapshot := self.state.encode()) <= SNAPSHOT_BYTES_MAX:
             self._compact = False
             self.loop.push(fx.Compacted(self.applied, snapshot))

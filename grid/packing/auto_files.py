@@ -3,8 +3,8 @@
 During `grid submit`, `path_literals.py` extracts the strings in the source that may be paths.
 `FileCollector` checks these strings, and the script's arguments, against the disk. It then chooses
 as many of the matching files as fit into the job's archive. For example, `open("data/a.csv")` sends
-that file, and `glob("data/*.csv")` sends the folder `data`, or only its CSV files if the whole
-folder is too large.
+that file, and `glob("data/*.csv")` sends the folder `data`. If that folder is too large, only its
+CSV files are sent.
 
 Two rules apply:
 
@@ -12,8 +12,8 @@ Two rules apply:
   working folder or a path in the script's arguments. The target of a symbolic link must lie there
   too. Dotfiles are never sent. Nor is a peer's home, the folder in which the grid's daemon keeps
   its secret key.
-- The files that one path or pattern matches are sent completely or not at all, because a script
-  that saw half of them would silently give a wrong result.
+- A path or pattern may match several files. Either all of them are sent, or none. A script that saw
+  only half of them would silently give a wrong result.
 
 The strings may contain markers from `path_literals`. `UNKNOWN` stands for any characters. A leading
 `ROOTED` marks an absolute path that was built from `__file__` or the working folder.
@@ -46,7 +46,7 @@ SHOWN_MAX = 5
 SMALL_BYTES = 1_000_000
 """Messages omit the size of a single file that is smaller than this."""
 WORDS_MAX = 20_000
-"""The maximum number of words of a shell command or text file that are checked for being paths."""
+"""The limit on the words in a shell command or text file that are tried as paths."""
 SETTINGS = (".cfg", ".conf", ".ini", ".json", ".toml", ".yaml", ".yml")
 """The suffixes of configuration files, in which any word may be a file name. In other text files, a
 word counts only if it contains a dot or a slash.
@@ -104,15 +104,17 @@ class FileCollector:
     folders: dict[Path, None] = field(default_factory=dict)
     """Folders that are created on every machine, even if none of their files is packed."""
     outside: dict[str, None] = field(default_factory=dict)
-    """Mentioned paths and patterns that are not sent because they are outside the base folders."""
+    """Paths and patterns that are mentioned, but lie outside the base folders. They are not
+    sent.
+    """
     links: dict[str, None] = field(default_factory=dict)
-    """Symbolic links in mentioned paths that are not followed, because they point outside the base
-    folders.
+    """Symbolic links in mentioned paths that point outside the base folders. These links are not
+    followed.
     """
     variables: dict[str, None] = field(default_factory=dict)
     """The names, or prefixes of names, of environment variables that the job may read."""
     absolute_folders: dict[str, None] = field(default_factory=dict)
-    """Folders that the source names by an absolute path, in order to write there or to check that
+    """Folders that the source names by an absolute path. The script writes to them or checks that
     they exist.
     """
     hidden: dict[str, None] = field(default_factory=dict)
@@ -375,7 +377,7 @@ class FileCollector:
         )
 
     def _matching(self, folder: str, pattern: str) -> dict[str, int] | None:
-        """Return the sizes, by path, of the files that match `pattern` or lie in a matching folder.
+        """Map each file that matches `pattern`, or lies in a matching folder, to its size.
 
         Return None if there are too many.
         """
@@ -498,7 +500,8 @@ def listed(groups: Sequence[Group]) -> str:
 def fixed_prefix(path: str) -> str:
     """Return the leading components of `path` that contain no wildcard and no unknown part.
 
-    If a file exists whose name literally contains the wildcard characters, return the whole path.
+    A file's name may literally contain wildcard characters. If `path` names such a file, return the
+    whole path.
     """
     if UNKNOWN not in path and not patterns.has_magic(path):
         return path

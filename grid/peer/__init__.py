@@ -1,7 +1,7 @@
 """The peer, which is the daemon that runs on each machine of a grid.
 
-This is the top layer of `grid`: it builds the parts that the other packages provide, connects them,
-and answers the user's commands. Start reading at `peer.py`, which does the building.
+This is the top layer of `grid`: it builds and connects the components from the other packages. It
+also answers the user's commands. Start reading at `peer.py`, which does the building.
 
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
@@ -12,8 +12,8 @@ and answers the user's commands. Start reading at `peer.py`, which does the buil
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `policy/` decides whom this peer trusts and what each member may do here.
 - `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older
-  release wrote. If a job's data in that folder is unreadable, `aside_blobs.py` keeps the stored
-  files that the data refers to from being deleted.
-- `machine.py` gathers the peer's uses of the real machine, so that simulations can replace them.
+  release wrote. A job's data in that folder may be unreadable, but still refer to stored files.
+  `aside_blobs.py` protects those files from deletion.
+- `machine.py` is the peer's interface to the real machine. Simulations can replace it.
 - `embedded.py` is a separate program. It serves `python job.py` without a daemon or a network.
 """

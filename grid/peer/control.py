@@ -12,7 +12,7 @@ reply.
 - A client that reads slowly blocks only its own handlers. The size of frames and the numbers of
   clients and requests are bounded.
 - An exception in a handler affects only its own request, and the client always receives a
-  `ControlError`. If the exception had another type, it is also logged as a fault.
+  `ControlError`. Any exception other than a `ControlError` is also logged as a fault.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ microseconds.
 """
 RECEIVE_BYTES = 64 << 10
 UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
-"""The errors that a send raises if the client has disconnected, or if another trio task is
-rejecting the client at that moment.
+"""The errors that mean that nothing can be sent to the client. Either the client has disconnected,
+or another trio task is rejecting it at that moment.
 """
 
 Handler = Callable[["Call"], Awaitable[Any]]

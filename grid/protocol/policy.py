@@ -1,11 +1,11 @@
 """Decides whether a peer (one machine's daemon) may run a job, and if not, why.
 
-The same decision is used to choose the peers that run a job's tasks, store its log or lead it, and
-to explain to users why a job waits. It depends on the peer's roles and on its policy. Roles are
-taken only from the peer's certificate. The policy is set by the machine's owner.
+This decision is used to choose the peers that run a job's tasks, store its log or lead the job. It
+is also used to tell users why a job waits. The decision depends on the peer's roles and on its
+policy. Roles are taken only from the peer's certificate. The policy is set by the machine's owner.
 
-A peer sends its policy to other peers, so that they don't ask it for work that it would refuse. It
-does not rely on them to comply, and still checks each job against its own policy.
+A peer sends its policy to the other peers. They can then avoid offering work that the peer would
+refuse. The peer does not rely on this, and still checks each job against its own policy.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ def has_role(member: Certificate, spec: JobSpec | None) -> bool:
 
 
 def trusts(member: Certificate, policy: Policy, spec: JobSpec) -> bool:
-    """Return whether a member lets a job run without a sandbox and read the machine's secrets."""
+    """Return whether a member trusts a job.
+
+    A trusted job may run without a sandbox, and may read the machine's secrets.
+    """
     own = spec.submitter == member.key or (policy.trusts_owner and spec.owner == member.owner)
     return own or policy.trusts_all or first_leader(spec) in policy.trusted
 

@@ -55,20 +55,22 @@ ENLIST_LATE_S: Final = 5.0
 CONNECT_S: Final = 1.0
 """The interval between checks that all members of a group are connected."""
 DISMISS_AGAIN_S: Final = 1.0
-"""The minimum interval between dismissals of a removed member that keeps sending messages."""
+"""A removed member may keep sending messages. It is told of its removal at most once in this
+interval.
+"""
 ENDORSE_S: Final = 1.0
 """The time that a voter (a voting member of the group) is given to endorse a new leader. To endorse
 a leader, the voter signs a statement that it accepts the leader.
 """
 ENDORSE_AGAIN_S: Final = 0.1
-"""The delay before voters that refused to endorse a leader are asked again. They might simply not
-have heard of the election yet.
+"""If voters refuse to endorse a leader, they are asked again after this delay. They might simply
+not have heard of the election yet.
 """
 log = logging.getLogger(__name__)
 
 
 class Links(Protocol):
-    """The methods of `grid.transport.mesh.Mesh`, the peer's connections, that replicas use."""
+    """The methods that replicas use from `grid.transport.mesh.Mesh`, the peer's connections."""
 
     def connected(self) -> list[PeerId]: ...
 
@@ -189,8 +191,9 @@ class ReplicaClient:
         """Ask `peer` to create an empty replica. Return the replica's incarnation, or None.
 
         The incarnation is the random number that identifies the replica in its group. The message
-        `enlist` must carry this peer's lineage, the chain of signatures which proves that this peer
-        holds a replica. This method adds a signature for `peer` to the chain before sending it.
+        `enlist` must carry this peer's lineage. The lineage is a chain of signatures, and proves
+        that this peer holds a replica. This method adds a signature for `peer` to the chain before
+        sending it.
         """
         lineage = extend(enlist.lineage, job_id(enlist.spec.payload), peer, self._identity)
         answer = await self.request(peer, replace(enlist, lineage=lineage), timeout_s)
@@ -248,8 +251,8 @@ async def collect_endorsements(
     def publish() -> None:
         """Take over once a majority has signed, and update the proof when more have signed.
 
-        Further signatures help, because a peer outside the group checks the proof against the
-        voters that it already knows, and it may know only one of them.
+        Further signatures help peers outside the group. Such a peer checks the proof against the
+        voters that it already knows. It might know only one voter.
         """
         nonlocal published
         if 2 * len(found) > len(voters) and len(found) > published and replica.voters == voters:

@@ -1,12 +1,12 @@
 """Runs one job on its leader, from the job's specification to its outcome.
 
 The *leader* is the peer that runs the job's script. A `JobRun` opens the job's *workspace* (its
-folder, packages and processes on this machine), builds its scheduler, starts the script in a
-process called the *driver*, and serves the script's calls. When the script ends, the run stores the
-files that the script has left, and writes the outcome.
+folder, packages and processes on this machine) and builds the job's scheduler. It then starts the
+script in a process called the *driver*, and serves the script's calls. When the script ends, the
+run stores the files that the script has left, and writes the outcome.
 
 A submitted job has a replicated log, and the run writes the job's events to this peer's replica of
-that log. If the log already has events, an earlier leader has died, and the script is *replayed*:
+that log. If the log already has events, an earlier leader has died. The script is then *replayed*:
 it runs again, and its calls are answered with the recorded results. A job from `grid.connect` has
 no log, and exists only on this peer.
 
@@ -73,8 +73,8 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 OUTCOME_COPIES_S = 120.0
-"""Before the outcome is written, the peers that hold the job's log get this long to copy the files
-that the script has left.
+"""The time that the job's replicas get to copy the script's output files. The outcome is written
+afterwards.
 """
 EARLY_MESSAGES_MAX = 10_000
 """This many messages from other peers are held until the workspace is ready. Further ones are
@@ -113,7 +113,7 @@ def reason_for(job: JobId, error: Exception) -> str:
 
 
 class _Ending(NamedTuple):
-    """The outcome that a job gets because it was ended from outside, whatever its script does."""
+    """The outcome of a job that was ended from outside. It overrides the script's own outcome."""
 
     state: str
     exit_code: int | None
@@ -163,8 +163,8 @@ class JobRun:
         self.replica = replica
         self.needs = spec.needs
         """The features that a peer must support to take part in the job, as known at the job's
-        start. If the job has a log, features that it comes to need later are recorded in the log
-        and not here.
+        start. The job may need more features later. A job with a log records those in the log, and
+        not here.
         """
         self.copies: CopyManager | None = None
         """Keeps copies of the job's blobs on other peers. The peer sets it before it calls
@@ -173,7 +173,9 @@ class JobRun:
         self.abandoned = False
         """True once another peer leads the job."""
         self.ended = trio.Event()
-        """Set by the code that applies the log's events, once the job's outcome is committed."""
+        """Set once the job's outcome is committed. The code that applies the log's events sets
+        it.
+        """
         self.early: deque[tuple[PeerId, Message]] = deque()
         """The messages that arrived before the workspace was ready."""
         self.caller: Caller | None = None
@@ -274,8 +276,8 @@ class JobRun:
         """Run the script, and write the outcome while the workspace is still open.
 
         The user thus need not wait for the workspace's removal. If the disk is full, this method
-        only returns the outcome. `run` then writes it once the removal of the workspace has freed
-        some space.
+        only returns the outcome. Removing the workspace then frees some space, and `run` writes the
+        outcome afterwards.
         """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped", code="leader-stopped")
         try:
@@ -533,8 +535,9 @@ class JobRun:
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
-        """Return True if a task that could not obtain `blob` on another peer should be retried
-        instead of failing.
+        """Return True to retry a task that could not obtain `blob` on another peer.
+
+        False means that the task should fail.
         """
         if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
             # This run can't recover the blob. If the job has a log, the job's next run will hand

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from grid.scheduler.job_run import JobRun
 
 PEERS_MAX: Final = 64
-"""The maximum number of machines that are listed as unable to run the job, each with its reason."""
+"""At most this many machines are listed as unable to run the job. Each entry gives the reason."""
 NAMED_MAX: Final = 3
 """A message names at most this many machines. A larger group is described without names."""
 

@@ -24,8 +24,7 @@ the set is not sent, and the other peers keep all of the job's blobs.
 class Needed:
     """A set of blob names, compared by prefix.
 
-    It contains `blobs` and the names in `packed`, which is the result of `pack` on another
-    instance.
+    It contains `blobs` and the names in `packed`. To get `packed`, call `pack` on another instance.
     """
 
     def __init__(self, blobs: Iterable[bytes], packed: bytes = b"") -> None:

@@ -4,9 +4,9 @@
 `WorkerSupervisor` updates the handle as the worker's messages arrive.
 
 - A worker runs and reports its bundles in the order in which it received them.
-- A worker is blocked while its task waits for calls that the task has made itself. A blocked worker
-  uses no slot (a unit of the machine's capacity), so that those calls can run. The worker is also
-  asked to give back any bundle that it has not started.
+- A task may make grid calls of its own. While it waits for them, its worker is *blocked*. A blocked
+  worker uses no slot (a unit of the machine's capacity), so that those calls can run. The worker is
+  also asked to give back any bundle that it has not started.
 """
 
 from __future__ import annotations
@@ -91,9 +91,9 @@ class WorkerHandle:
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send a message to the worker without waiting.
 
-        The send buffer stays small for two reasons. A worker has only a few bundles at a time. And
-        if its tasks make grid calls, flow control limits how many of those calls' results are sent
-        to the worker at once.
+        The send buffer stays small for two reasons. A worker has only a few bundles at a time. Its
+        tasks may also make grid calls, but flow control limits how many results the worker receives
+        at once.
         """
         try:
             self.child.post(message, body)
@@ -123,9 +123,9 @@ class WorkerHandle:
     ) -> None:
         """Send the worker a bundle, preceded by the stage's function if the worker lacks it.
 
-        `held` holds the pickled arguments of a run of tasks (a segment) that includes the bundle.
-        Each task takes `cpus` slots and may start `threads` threads. `checks_late` is passed on in
-        `wire.Run`, which explains it.
+        `held` is the segment (the pickled arguments of consecutive tasks) that contains the
+        bundle's arguments. Each task takes `cpus` slots and may start `threads` threads.
+        `checks_late` is passed on in `wire.Run`, which explains it.
         """
         function, options = stage.function, stage.options
         if not self.bundles:
@@ -193,9 +193,7 @@ class WorkerHandle:
         return body.file.name, b"", True
 
     def forget(self, function: int) -> None:
-        """Tell the worker to discard the function with this number, which no stage uses any
-        more.
-        """
+        """Tell the worker to discard the function with this number. No stage uses it any more."""
         if function in self._functions:
             self._functions.remove(function)
             self.post(wire.Forget(function))

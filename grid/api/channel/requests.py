@@ -1,9 +1,9 @@
 """Sends requests from a script or a worker to its peer, and waits for the replies.
 
-The peer is the grid's daemon on this machine. For example, a process may ask the peer to store or
-fetch a blob (a file named by the hash of its content), to open an input file, or to count the
-grid's slots. Large data is not sent over the socket. It is written to a file in the spool folder,
-which both processes can access, and the request names that file.
+The peer is the grid's daemon on this machine. For example, a process may ask the peer to open an
+input file or to count the grid's slots. It may also ask the peer to store or fetch a blob (a file
+named by the hash of its content). Large data is not sent over the socket. It is written to a file
+in the spool folder, and the request names that file. Both processes can access this folder.
 
 A session is a process's connection to its peer, and each session has one `Requests` object. Some
 modules can't import the session, because that would create an import cycle. They get the `Requests`
@@ -42,8 +42,9 @@ class Requests:
         self._replies: dict[int, wire.Reply | None] = {}
         self._changed = threading.Condition()
         self._error: GridError | None = None
-        # A restarted sandbox reuses process ids. To avoid the names of older spool files, the
-        # counter in those names starts at a random value.
+        # This counter is part of each spool file's name, along with the process id. A restarted
+        # sandbox reuses process ids. The counter therefore starts at a random value, which avoids
+        # the names of older files.
         self._spooled = int.from_bytes(os.urandom(5))
 
     def ask(self, make: Callable[[int], wire.Message], *buffers: wire.Buffer) -> wire.Reply:

@@ -1,10 +1,10 @@
 """Warns when the sandbox keeps a job from opening a file or resolving a host name.
 
 If the job doesn't catch the error, `sandbox_messages.note` adds an explanation to it. This module
-handles the errors that the job does catch, by patching the functions that open files and resolve
+handles the errors that the job does catch. It patches the functions that open files and resolve
 host names. For example, `configparser` skips a file that it can't open, and a scraper skips a page
-that it can't fetch. The job would then succeed with a different result than on the user's machine,
-and nothing would say why.
+that it can't fetch. The job would then succeed, but its result would differ from a run on the
+user's machine. Nothing would say why.
 
 Libraries also probe for files and hosts on their own, which should not cause warnings. A path is
 therefore reported only if the job's own code opens it or has passed it to a library. A host name is
@@ -57,8 +57,8 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if not sandbox_messages.hides(path, setup.sandbox):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
-        # A note that is added later could not say that write access is needed, because the error
-        # doesn't record the mode of the `open` call. So we add the note to the error here.
+        # The note must say that write access is needed. The error doesn't record the mode of the
+        # `open` call, so later code can't know that. We therefore add the note here.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
     return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 

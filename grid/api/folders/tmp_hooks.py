@@ -1,10 +1,10 @@
 """Records which files a job creates and removes in its sandbox's /tmp and home.
 
-Files that tasks leave in these folders are returned to the user (`private.py`), but scratch files
-should not be. All workers of a sandbox share the folders, and the kernel doesn't say which process
-wrote a file. This module therefore patches Python's file and subprocess functions. The patches mark
-a path as held by the running task, which keeps other workers from sending it, and they record
-deliberate removals.
+When a task leaves a file in these folders, `private.py` returns the file to the user. Scratch files
+should not be returned, however. All workers of a sandbox share the folders, and the kernel doesn't
+say which process wrote a file. This module therefore patches Python's file and subprocess
+functions. The patches mark a path as *held* by the running task. Other workers don't return a held
+path to the user. The patches also record deliberate removals.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Decides whether two different pickles hold the same task arguments.
 
-When a script is restarted after a failure, its tasks get the results that were recorded in the
-first run, provided that their arguments are the same. Equal arguments can give different pickles,
-however. A set may iterate in another order, or one shared string may have become two equal strings.
-The scheduler then sends both pickles to the script's process in a `Compare` message, and this
-module answers it.
+A script may be restarted after a failure. A task then gets its recorded result from the first run,
+if its arguments are the same. Equal arguments can give different pickles, however. A set may
+iterate in another order, or one shared string may have become two equal strings. The scheduler then
+sends both pickles to the script's process in a `Compare` message, and this module answers it.
 
 Both pickles are loaded and then pickled again in a canonical form that has no such differences. A
 wrong answer of "same" would give the script a wrong result, while a wrong answer of "different"
@@ -37,7 +36,9 @@ BYTES_MAX = 8 << 20
 because results must not be delayed by a long comparison.
 """
 _IDENTITY_IGNORED = frozenset({str, bytes, tuple, frozenset, types.FunctionType})
-"""The types for which one object used twice is treated the same as two equal objects."""
+"""For these types, identity doesn't matter. One object that is used twice counts as two equal
+objects.
+"""
 
 # The C pickler has no hooks for sets and strings, so we use the Python implementation.
 _PurePickler: Any = pickle._Pickler
@@ -100,8 +101,8 @@ def _load(
 ) -> tuple[tuple[Any, States], tuple[Any, States]] | None:
     """Load the parts of `body` before and after the offset `split`.
 
-    Return each loaded part with its class states, which are the attributes that the pickle stores
-    for the classes in it. Return None if the body is too large or can't be loaded.
+    Return each loaded part with its class states. A class state holds the attributes that the
+    pickle stores for one class. Return None if the body is too large or can't be loaded.
     """
     if len(body) > BYTES_MAX:
         return None
@@ -154,8 +155,10 @@ class _Canonical(_PurePickler):  # type: ignore[misc]
             super().memoize(obj)
 
     def reducer_override(self, obj: Any) -> Any:
-        """Write a set in sorted order, a class as its `id()` and its stored attributes, and a
-        function as its ordinary pickle.
+        """Give sets, classes and functions a canonical form.
+
+        A set is written in sorted order. A class is written as its `id()` and its stored
+        attributes. A function is written as its ordinary pickle.
         """
         kind = type(obj)
         if kind is set or kind is frozenset:

@@ -1,8 +1,8 @@
 """Builds the error message for a function that can't be pickled and so can't be sent to workers.
 
 Pickle's own error names only the type of the offending object. This module finds the chain of
-references from the function to that object, so that the message can say "it uses load, which uses
-the global db, a sqlite3.Connection, which can't be pickled".
+references from the function to that object. The message can then say "it uses load, which uses the
+global db, a sqlite3.Connection, which can't be pickled".
 
 The search pickles each part of the function separately. That is slow, but it runs only after
 pickling has already failed.
@@ -78,7 +78,7 @@ def _failure(part: Any) -> Exception | None:
 
 
 def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
-    """Yield a description and the object for each part that is pickled with `value`.
+    """Yield (description, part) for each part that is pickled together with `value`.
 
     `place` is the description of `value` itself.
     """

@@ -1,7 +1,7 @@
-"""Gives a job's tasks the process-wide settings that its script has changed.
+"""Passes a script's changes to process-wide settings on to the job's tasks.
 
 A script may set an environment variable, configure logging or change an option of numpy. Its tasks
-rely on such settings without naming them, but they run in other processes. The changed settings are
+rely on such settings implicitly. But the tasks run in other processes. The changed settings are
 therefore sent with each function, and a worker applies them before it runs the function.
 
 - `process.py` detects changed settings in the calling process, and applies them in a worker.

@@ -1,8 +1,9 @@
 """Examines and adjusts the text of a SQL query before DataFusion parses it.
 
 The functions find the paths, tables and columns that a query may use, and `prepared` corrects the
-spelling of its names. They work on tokens and don't parse the query, because the command line also
-uses them and doesn't have DataFusion. This module does no I/O.
+spelling of the query's names. The functions look only at tokens and don't parse the query. The
+reason is that the command line also uses them, and it doesn't have DataFusion. This module does no
+I/O.
 
 Every rewrite here leaves each token at its original offset, so that the positions in DataFusion's
 errors match the text that the user wrote.
@@ -89,8 +90,9 @@ def summed(text: str) -> set[str]:
 
 
 def tables(text: str, given: Iterable[str]) -> list[str]:
-    """Return the names in `given` that the query may use as tables, followed by the paths that the
-    query reads.
+    """Return the tables that the query may use.
+
+    The names from `given` come first. They are followed by the paths that the query reads.
     """
     used = names(text)
     return list(
@@ -207,7 +209,7 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
 
 def columns(text: str) -> tuple[str, ...]:
-    """Return the query's words in lower case, which include every column that the query reads.
+    """Return the query's words in lower case. Every column that the query reads is among them.
 
     Return an empty tuple if the query may read columns that it doesn't name, as `SELECT *` does.
     """

@@ -1,10 +1,10 @@
 """Remembers the names of the grid's machines, including those that are offline.
 
 An admin must be able to revoke a machine by name while it is switched off, as a stolen laptop
-usually is. The roster (the grid's shared list of admissions and revocations) has the names under
-which machines joined with an invite. To cover other machines and changed names, each peer also
-saves the name and the certificate chain of every machine that it connects to. All peers do this,
-because any of them may become an admin later.
+usually is. The roster (the grid's shared list of admissions and revocations) has the name that each
+invited machine used when it joined. The roster doesn't cover other machines or changed names. Each
+peer therefore also saves the name and the certificate chain of every machine that it connects to.
+All peers do this, because any of them may become an admin later.
 """
 
 from __future__ import annotations

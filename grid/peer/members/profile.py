@@ -152,7 +152,7 @@ def row(
 
 
 async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
-    """Return the total number of slots of this peer and of all other peers that answer in time.
+    """Add up the slots of this peer and of all other peers that answer in time.
 
     Other peers that run only their own jobs are not counted. The result is at least 1.
     """

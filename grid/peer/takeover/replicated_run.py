@@ -5,10 +5,10 @@ log, and knows nothing about Python versions, packages or policies. Excluding un
 from elections would not work, because a replica never votes for a candidate whose log is behind its
 own. If an unsuitable replica had the longest log, the group might be unable to elect anyone.
 
-Any replica may therefore become the leader. A leader that is unable to start the job, or whose
-policy forbids it, *waits*. It leads the log, answers questions, obeys `grid cancel` and
+Any replica may therefore become the leader. If the leader can't start the job, or its policy
+forbids the job, the leader *waits*. It leads the log, answers questions, obeys `grid cancel` and
 `--timeout`, and searches for a successor (see `grid.peer.takeover.successors`). It normally resigns
-only in favour of a machine that has shown that it is ready, so a long wait causes no elections. If
+only after another machine has shown that it is ready. A long wait therefore causes no elections. If
 this machine becomes able to start the job, it stops waiting and starts the job.
 
 Waiting makes sense only if some machine has been able to start the job. A job whose packages can't
@@ -52,8 +52,8 @@ STARTABLE: Final = "startable"
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
-"""A job fails after this many interruptions on one machine. An interruption is a failure to start
-the job's workers while its script is already running. After each interruption, the machine must
+"""A job fails after this many interruptions on one machine. An interruption means that the job's
+script is already running, but its workers fail to start. After each interruption, the machine must
 pass a trial start of the job (see `readiness.py`) before it runs the job again. Repeated
 interruptions are therefore probably the fault of the job, and not of the machine.
 """
@@ -97,7 +97,7 @@ class ReplicatedRun(JobRun):
     _own: Prepared | None = None
     """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
-    """True if an earlier leader had announced the job as running when this run began."""
+    """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
     _has_opened = False
     """True if a failed attempt in this epoch had already written to the log and handed out
@@ -178,8 +178,8 @@ class ReplicatedRun(JobRun):
         self._has_opened = True
         self._execution = Execution()
         # Once this note is committed, all earlier events are committed too. We must wait for that,
-        # because the job's outcome records the length of the script's output, and that length is
-        # read from the committed part of the log.
+        # because the job's outcome records the length of the script's output. That length is read
+        # from the committed part of the log.
         with suppress(NotLeadingError):
             await self.replica.committed(
                 self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
@@ -286,7 +286,8 @@ class ReplicatedRun(JobRun):
     def _note_complaint(self, peer: PeerId, reason: str) -> None:
         """Record in the log that a helper can't run the job.
 
-        This is done only for a helper of an older release, which later leaders can't ask directly.
+        This is done only if the helper runs an older release. Later leaders can't ask such a helper
+        directly.
         """
         key = _complaint_key(peer)
         if not self.candidates.can_be_asked(peer) and key not in self.replica.job_state.notes:

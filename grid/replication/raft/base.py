@@ -4,8 +4,9 @@
 into one class. It does no I/O. Its methods collect effects, such as disk writes and outgoing
 messages, and `Raft.handle` returns those to the caller.
 
-A member must not forget its term or its vote after it has told another member about them. `_send`
-therefore emits a write of these two values, which Raft calls the hard state, before the message.
+Raft calls a member's term and vote its *hard state*. A member must not forget a hard state that it
+has revealed to another member. `_send` therefore emits a write of the hard state before the
+message.
 
 Each field's invariant is stated next to the field and is checked where the field changes. A
 violation raises InvariantError. Section numbers refer to Diego Ongaro's dissertation on Raft.
@@ -73,7 +74,7 @@ records include every member's vote for it, so the group starts without an elect
 
 
 class RaftBase:
-    """The state that all roles share. A restart loses every field that is not marked as stored."""
+    """The state that all roles share. Only fields marked "(stored)" survive a restart."""
 
     def __init__(self, node: NodeId, durable: Durable, rng: random.Random, now_s: float) -> None:
         self.node: Final = node
@@ -212,8 +213,8 @@ class RaftBase:
     def may_stand(self) -> bool:
         """Return whether this member is allowed to start an election.
 
-        Any voter is allowed to. So is a former voter whose removal is not committed yet, because
-        the group might need that member as leader to commit the removal (section 4.2.2).
+        Any voter is allowed to. A former voter is also allowed to, until its removal is committed.
+        The group might need that member as leader to commit the removal (section 4.2.2).
         """
         log = self.log
         if self.node in log.config.voters:

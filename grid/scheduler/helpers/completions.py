@@ -1,16 +1,16 @@
 """Receives the results and failures that other peers send to a job's leader.
 
 The leader is the peer that runs the job's script. The script *declares* tasks to the leader, in
-*stages* such as one `map` call. A peer that runs tasks for the leader is a *helper*. It sends its
-results in signed, numbered *batches* (`Completion` messages), and repeats each batch until the
-leader acknowledges it. Each batch belongs to a *session*, a sequence of batches whose numbering
-starts at 1. A small result is contained in the batch. For a large result, the batch has only the
-hash of a file (a blob), which the leader fetches.
+*stages* such as one `map` call. A peer that runs tasks for the leader is a *helper*. The helper
+sends its results in signed, numbered *batches* (`Completion` messages). It repeats each batch until
+the leader acknowledges that batch. Each batch belongs to a *session*, a sequence of batches whose
+numbering starts at 1. A small result is contained in the batch. For a large result, the batch has
+only the hash of a file (a blob), which the leader fetches.
 
 - Each batch counts once, however often it is sent.
-- A helper may forget its results once they are acknowledged, but a leader that takes the job over
-  will still need those results. A batch is therefore acknowledged only when all its results have
-  arrived and the job's log has committed them.
+- A helper may forget its results once they are acknowledged. But a later leader of the job will
+  still need those results. A batch is therefore acknowledged only when all its results have arrived
+  and the job's log has committed them.
 - An invalid result, such as one for tasks that were not assigned to the sender, is skipped. The
   rest of its batch still counts.
 - Receiving a batch never blocks. Large results are fetched in the background, a few at a time from
@@ -53,9 +53,9 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 FETCHES_MAX = 2
-"""The number of batches whose large results are fetched from one peer at once. One transfer keeps
-the link busy while the next is being requested. More transfers would only share the bandwidth, and
-delay each other.
+"""The leader fetches large results for at most this many of a peer's batches at once. One transfer
+keeps the link busy while the next is being requested. More transfers would only share the
+bandwidth, and delay each other.
 """
 SESSIONS_MAX = 4_096
 """The maximum number of sessions that the leader remembers. If a helper repeats a batch of a
@@ -110,8 +110,8 @@ class Completions:
         if signer != peer or completion.job != self._scheduler.job:
             raise RefusedError("the batch was not signed by its sender, or belongs to another job")
         # A new leader also submits the results that it computed while it was still a helper. Epochs
-        # restart when a peer continues the job without a majority (on a new branch of the log), so
-        # those results may name a higher epoch than the current one. The leader's own batches
+        # restart when a peer continues the job without a majority (on a new branch of the log).
+        # Those results may thus name a higher epoch than the current one. The leader's own batches
         # therefore skip the epoch check.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
@@ -210,9 +210,10 @@ class Completions:
             payloads.release(body)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
-        """Return True if the result should be kept until its tasks are declared. That is the case
-        if an earlier leader assigned the tasks, and the restarted script might still declare them
-        again.
+        """Return True if the result should be kept until its tasks are declared.
+
+        This applies to tasks that an earlier leader assigned. Their result is kept as long as the
+        restarted script might declare them again.
         """
         if (
             self._scheduler.replayer is None
@@ -226,8 +227,10 @@ class Completions:
             return not self._scheduler.is_dropped(result.stage)
 
     def replay_ended(self) -> None:
-        """Stop keeping results for tasks that the restarted script has not declared again. The
-        script's replay is over, so it will not declare those tasks.
+        """Stop keeping results for undeclared tasks.
+
+        The restarted script has finished repeating its recorded calls, so it will not declare those
+        tasks.
         """
         for stage in list(self._undeclared):
             self.redeclared(stage)

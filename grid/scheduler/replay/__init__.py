@@ -16,8 +16,8 @@ Counting the calls is not enough to find them in the record, for three reasons:
    arguments. Calls are therefore matched by their function and their arguments.
 2. The arguments of consecutive tasks are pickled together in a *segment*. Calls of `grid.submit`
    may be grouped into different segments in each run, so they are matched one by one.
-3. A script that takes results as they finish may choose its next call by which result came first.
-   Such results are therefore delivered in their recorded order.
+3. A script may take results as they finish. Its next call may then depend on which result came
+   first. Such results are therefore delivered in their recorded order.
 
 The invariant. A recorded result is used at most once, and only for a call with the same function
 and equal arguments. Every other call runs as usual. A script that diverges from its record thus

@@ -14,17 +14,18 @@ one task in a *ballot*. Votes are counted by owner, not by machine.
 2. After enough valid results in a row, the peer is *trusted*, and only a random sample of its
    results is checked. The leader draws the sample after the results have arrived, so the peer can't
    know when it is safe to lie.
-3. A sample catches a liar only after several lies. Each result therefore waits briefly in *escrow*,
-   until the sampled results that the same peer returned before it and shortly after it have passed
-   their checks. If the peer is caught, its waiting results are discarded and computed again.
+3. A sample catches a liar only after several lies. Each result therefore waits briefly in *escrow*.
+   It is released once the peer's earlier samples have passed their checks. Samples that the peer
+   returned shortly after the result must pass too. If the peer is caught, its waiting results are
+   discarded and computed again.
 4. If two votes differ, the task is *probed*: it runs again while the worker watches for honest
    causes, such as reading the clock. A peer is quarantined (barred from the job) only if a quorum
    contradicts it and no honest cause is found.
 
 The invariant. The scheduler receives a result only together with a *ruling*, which names the peers
 that vouch for the result. Those peers are written to the job's log before the result is. If all of
-them are later caught lying, this leader or any successor fails the job, because the script may have
-used a wrong value.
+them are later caught lying, the script may have used a wrong value. This leader or any successor
+then fails the job.
 
 An example with `--verify quorum:2`. Peer A returns 145 for `square(12)`. A is not yet trusted, so
 the leader asks peer B, which returns 144. The leader and B then probe the task. Both get 144, and

@@ -3,8 +3,9 @@
 This is the only module of `grid.scheduler.verify` that other packages import. The peer that leads a
 job calls `open_gate` once, before the script has made any call. A job without `--verify` gets a
 gate that passes every result on at once. For a job with `--verify`, the gate hands results to a
-`Verifier`, which holds them until they are checked. It hands the helpers' requests for tasks to an
-`Assignment`, which decides which machine runs which task.
+`Verifier`, which holds them until they are checked. Other peers ask the leader for tasks, and the
+gate hands their requests to an `Assignment`. The `Assignment` decides which machine runs which
+task.
 
 `grid.scheduler.tasks.result_gate` defines the gate's interface.
 """
@@ -54,9 +55,9 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
         lambda why: run.end(FAILED, None, why, "verify"),
     )
     gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
-    # The job must fail if it has used a result whose only support came from peers that were later
-    # caught lying. `account.save` makes that check. We call it at once, because an earlier leader
-    # may have died after logging such a peer, but before marking the job as failed.
+    # The job must fail if it has used a result that only proven liars vouched for. `account.save`
+    # makes that check, and we call it at once. An earlier leader may have logged a liar and then
+    # died before it could fail the job.
     account.save()
     return gate
 

@@ -36,13 +36,13 @@ SETTINGS: Final = (
     "it reads its machine's own files, time zone or environment, or changes a global variable"
 )
 DOUBTS: Final = ("", DRIFT, SETTINGS)
-"""The causes of a difference that leave open whether a peer has lied.
+"""The inconclusive causes of a difference. With these, a peer may or may not have lied.
 
 The empty string means that no cause was found. DRIFT means that only floating-point numbers differ,
 possibly through rounding errors. DRIFT and SETTINGS apply to so many tasks that accepting them as
-excuses would let most lies pass. A peer whose result differs for one of these two causes is not
-quarantined (barred from the jobs of this job's owner). But the job stops trusting the peer, and the
-job fails if it has already used unchecked results from that peer.
+excuses would let most lies pass. If a result differs for one of these two causes, its peer is not
+quarantined (barred from all jobs of this job's owner). But the job stops trusting the peer. If the
+job has already used unchecked results from that peer, the job fails.
 """
 
 
@@ -61,7 +61,7 @@ class Vote:
     """True if the worker watched the run for causes of varying results."""
     reads: int = 0
     """A bit mask of flags from `READS`. Each flag stands for a source of varying results, such as
-    the clock, that the task read during a probe.
+    the clock. A flag is set if the task read that source during a probe.
     """
     local: bool = False
     """True if a probe saw the task read its machine's own files or settings."""
@@ -93,8 +93,8 @@ class Ruling(NamedTuple):
     with "" if none was found.
     """
     proven: bool = False
-    """True if the evidence for the chosen result is so strong that any dissenting vote without an
-    innocent explanation counts as a lie.
+    """True if the evidence for the chosen result is conclusive. A dissenting vote then counts as a
+    lie, unless it has an innocent explanation.
     """
 
 
@@ -173,8 +173,8 @@ def rule(
     if referee and (final or all(why not in DOUBTS for _, why in dissent)):
         contradicted = against >= quorum and not all(why for _, why in dissent)
         return Ruling(Basis.CONTRADICTED if contradicted else Basis.VARIES, [best], dissent)
-    # Without a referee, `best` may come from a liar, who could claim that the task varies in order
-    # to get its result accepted. One peer's claim is therefore not enough.
+    # Without a referee, `best` may come from a liar. To get its result accepted, the liar could
+    # claim that the task varies. One peer's claim is therefore not enough.
     varying = (vote for vote in probes if vote.reads or vote not in steady)
     close = (explain(vote, best) not in DOUBTS for vote, _ in dissent)
     if final and (best.failed or count_owners(varying) >= quorum or all(close)):

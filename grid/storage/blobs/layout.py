@@ -24,9 +24,9 @@ from grid.storage.blobs.disk import Disk
 SHARDS = tuple(f"{number:02x}" for number in range(256))
 """The names of the blob folders, one for each value of a hash's first byte.
 
-With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed,
-because a temporary grid deletes its store when it ends, and deleting all 256 folders would take a
-second on some disks.
+With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed.
+The reason is that a temporary grid deletes its store when it ends. Deleting all 256 folders would
+take a second on some disks.
 """
 
 
@@ -48,8 +48,8 @@ class Layout:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.device = os.stat(self._tmp).st_dev
         self.synced: set[Path] = set()
-        """The blob folders whose entries in `root` have been flushed to the disk, so that the
-        folders survive a power cut.
+        """The blob folders that will survive a power cut. Their entries in `root` have been flushed
+        to the disk.
         """
 
     def path(self, blob: BlobId) -> Path:
