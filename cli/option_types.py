@@ -2,8 +2,9 @@
 
 typer converts every option's value through pydantic, even if the option is absent. Importing and
 setting up pydantic takes longer than the rest of a command's start. `cli.main` therefore patches
-each command, so that strings, paths and integers within their range are converted directly. Every
-other value, including an invalid one, still goes through typer, so error messages are unchanged.
+each command to convert simple values directly. These are strings, paths, and integers within the
+option's range. Every other value, including an invalid one, still goes through typer, so error
+messages are unchanged.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def speed_up(command: Any, function: Callable[..., Any]) -> None:
 
 
 def speed_up_help(command: Any) -> None:
-    """Patch the `--help` option of `command` so that it skips pydantic when it is absent."""
+    """Patch `command` to skip pydantic for the `--help` option if that option is absent."""
     usual_option = command.get_help_option
 
     def get_help_option(context: Any) -> Any:
@@ -48,7 +49,7 @@ def speed_up_help(command: Any) -> None:
 def _reader(
     parameter: Any, hint: Any, usual: Callable[[Any, Any], Any]
 ) -> Callable[[Any, Any], Any]:
-    """Return a converter for a parameter's value that falls back to typer's converter, `usual`."""
+    """Return a converter for a parameter's value. It falls back to `usual`, typer's converter."""
     kind, info = typing.get_args(hint)
     plain = [_PLAIN[part] for part in (kind, *_parts(kind)) if part in _PLAIN]
     many = parameter.multiple or parameter.nargs == -1

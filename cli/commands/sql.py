@@ -5,8 +5,8 @@ query's packages and files are therefore sent in the same way as for any script.
 not joined a grid, the script runs locally, as with `grid run`.
 
 Everything that a job prints is stored in the job's log, which is copied to other machines. To keep
-the result out of that log, the script writes the result to a file. The command copies that file to
-stdout or to the output file only if the query succeeded.
+the result out of that log, the script writes the result to a file. If the query succeeds, the
+command copies that file to stdout or to the output file.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ raise SystemExit(main(*{arguments!a}))
 """
 COPY_BYTES = 1 << 20
 NAME_CHARS = 40
-"""The number of leading characters of the query that are used as the job's name."""
+"""The job's name is the start of the query, cut to this many characters."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
 TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine or in grid:// \
 (Parquet, CSV, JSON, Delta or Iceberg), or FILE.db/TABLE, \

@@ -36,7 +36,7 @@ SCRUB_S: Final = 7 * 86_400.0
 """The interval at which every copy is hashed."""
 SALVAGE_AGAIN_S: Final = 60.0
 """The time to wait before trying again to assemble a blob from undamaged chunks. An attempt fails
-if the blob has a chunk of which no peer has an undamaged copy.
+if no peer can supply an undamaged copy of some chunk.
 """
 log = logging.getLogger(__name__)
 

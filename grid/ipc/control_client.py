@@ -32,8 +32,8 @@ from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
-"""The file in which a peer of the old release 19180a6 stores the socket's path, if the path of the
-home is too long for a socket address.
+"""The file in which a peer of the old release 19180a6 stores the socket's path. That release writes
+the file if the home's path is too long for a socket address.
 """
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
@@ -251,8 +251,8 @@ class Client:
     def attach(self, **params: Any) -> tuple[socket.socket, list[str]]:
         """Start a job for which this process makes the calls, as `grid.connect()` does.
 
-        Return the socket, which from then on carries the messages of `wire.py`, and a list of
-        notices for the user. This client cannot be used afterwards.
+        Return the socket and a list of notices for the user. From then on, the socket carries the
+        messages of `wire.py`. This client cannot be used afterwards.
         """
         answer = self.call("attach", **params)
         return socket.socket(fileno=self._socket.detach()), list(answer["notes"])
@@ -347,9 +347,9 @@ class Stream:
             self._ended = True
             if error.code in ("unknown-method", "bad-request"):
                 raise _too_old(error.code, version, self._method)
-            # If peergrid was upgraded while the peer was running, the peer may have failed because
-            # it imported a module of the new release. We therefore add advice on restarting the
-            # peer.
+            # peergrid may have been upgraded while the peer was running. The peer may then have
+            # failed because it imported a module of the new release. We therefore add advice on
+            # restarting the peer.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
         # The warning advises running `grid leave`, so it would be pointless during that command.

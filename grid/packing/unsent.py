@@ -2,7 +2,7 @@
 
 A script may call `os.path.exists` or `os.listdir` for files that were not packed. On another
 machine it would find nothing, and might silently compute a wrong result. The job therefore carries
-the names of these files, so that such a call can fail with an error that explains that the file was
+the names of these files. Such a call can then fail with an error, which explains that the file was
 not sent.
 
 Only names are sent, and never names that begin with a dot. If the script's source has no call that

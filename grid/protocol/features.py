@@ -1,10 +1,10 @@
 """Names the optional parts of the protocol between peers that this release understands.
 
 The machines of a grid are upgraded at different times. Each peer therefore lists its features when
-it connects (in `Hello.features`), and a message that belongs to a feature is sent only to peers
-that list it. A release that predates the list ignores the field, and counts as having no features.
-Peers ignore names that they don't know, so a new feature needs only a constant in this file and an
-entry in `ABILITIES`.
+it connects (in `Hello.features`). If a message belongs to a feature, it is sent only to peers that
+list this feature. A release that predates `Hello.features` ignores that field, and counts as having
+no features. Peers ignore names that they don't know, so a new feature needs only a constant in this
+file and an entry in `ABILITIES`.
 """
 
 from typing import Annotated, Final, TypeAlias
@@ -13,7 +13,7 @@ import msgspec
 
 PREPARE: Final = "prepare"
 """The peer answers the message `Prepare`, which asks it to install a job's packages in advance. If
-the peer is to run a job's script but cannot start it, it hands the job to another peer.
+the peer can't start the script of a job that it leads, it hands the job to another peer.
 """
 
 NEEDS: Final = "needs"

@@ -5,9 +5,10 @@ Unreadable data may be the only copy of a user's work, and a person or a later r
 to repair it. It is therefore never deleted or overwritten. It is moved to the folder `aside/` in
 the home, under a unique name, so that the peer can continue without it.
 
-A note in the folder `notes/` records where each item came from and why it was moved. Data that
-stays in its place, because the peer will try to read it again, gets a note too. An item is reported
-for as long as it exists, so a user ends the report by deleting the item or moving it back.
+A note in the folder `notes/` records where each item came from and why it was moved. Some data
+stays in its place, because the peer will try to read it again. Such data gets a note too. An item
+is reported for as long as it exists, so a user ends the report by deleting the item or moving it
+back.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ FAILED: Final = "failed"
 already failed once.
 """
 BROKEN: Final = "broken"
-"""The value of `Replica.fate` (the reason why this peer's copy of a job's log was stopped) when the
-log holds an entry that cannot be applied.
+"""The value of `Replica.fate` if a job's log holds an entry that cannot be applied. `fate` says why
+this peer's copy of the log was stopped.
 """
 UNREADABLE: Final = "it can't be read"
 T = TypeVar("T")
@@ -162,8 +163,8 @@ def reset_reports(home: Path) -> None:
 
 def unreadable(home: Path) -> list[Unreadable]:
     """Return every item in the home that was unreadable and still exists, sorted by path."""
-    # Older releases wrote no notes, and renamed a damaged catalogue of file names to `damaged-*`
-    # within its folder. Such items are listed too.
+    # Older releases wrote no notes. If the catalogue of file names was damaged, they renamed it to
+    # `damaged-*` in the same folder. Such items are listed too.
     moved = (*home.glob(f"{FOLDER}/*"), *home.glob("files/*/damaged-*"))
     notes = {
         path: _Note(path, "", "it was set aside")

@@ -10,8 +10,8 @@ holds the pickled arguments of consecutive tasks.
 The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
 scheduler, and sends the results back.
 
-- Results are sent only as fast as the process consumes them (`delivery.py`). Waiting results that
-  exceed the limit on memory are written to disk, starting with those that are needed last.
+- Results are sent only as fast as the process consumes them (`delivery.py`). If the waiting results
+  take too much memory, some are written to disk. Those that are needed last are written first.
 - The process is asked to pause while too many of its tasks are unfinished.
 - A frame that breaks the protocol raises RefusedError, and the caller then ends the process.
 """
@@ -63,8 +63,8 @@ class Producer:
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
-        """The stages that wait for their first page during a replay, keyed by the stage number that
-        the process uses.
+        """The stages that wait for their first page during a replay. The keys are the process's own
+        stage numbers.
         """
         self._stages: dict[int, StageState] = {}
         """The open stages, keyed by the stage number that the process uses."""
@@ -282,8 +282,10 @@ class Producer:
     def compare(
         self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
     ) -> bool:
-        """Ask the script which tasks have the same arguments in the segment `old` as in the segment
-        `new`. Return False if the script can't be asked.
+        """Ask the script to compare the segments `old` and `new`.
+
+        The script will report which tasks have the same arguments in both. Return False if the
+        script can't be asked.
         """
         if self.closed or self._nested:
             return False
@@ -378,7 +380,7 @@ class Producer:
 
 
 def merged(defaults: StageOptions, options: wire.Options) -> StageOptions:
-    """Return a stage's options, with the job's defaults for those that the stage does not set."""
+    """Return a stage's options. The job's defaults fill in any option that the stage omits."""
     return StageOptions(
         retries=defaults.retries if options.retries is None else max(0, options.retries),
         task_timeout_s=defaults.task_timeout_s

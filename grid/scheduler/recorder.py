@@ -7,13 +7,13 @@ recorded as *stages* (the tasks of one `map` or one function) and *segments* (th
 of consecutive tasks).
 
 - Small results go into the log itself, up to a budget for each job. Other results are stored in
-  *blobs* (files named by their hashes), often several results in one blob. The result of a *pure*
-  task, which may safely run twice, is not stored if computing it again is cheaper than copying it.
-- An event whose bytes must first be stored in a blob holds back all later events. The script's
-  output thus never enters the log before the results from which it was computed.
-- Recording a result never blocks and never fails. If the result can't be stored, for example
-  because the disk is full, the event is recorded without the bytes, and a replay runs the task
-  again.
+  *blobs* (files named by their hashes), often several results in one blob. A *pure* task may safely
+  run twice. Its result is not stored if computing it again is cheaper than copying it.
+- Some events must wait until their bytes are stored in a blob. Such an event holds back all later
+  events. The script's output thus never enters the log before the results from which it was
+  computed.
+- Recording a result never blocks and never fails. Storing the result can fail, for example because
+  the disk is full. The event is then recorded without the bytes, and a replay runs the task again.
 
 A job without a log, as with a plain `python job.py` or `grid.connect`, uses the base class
 `Recorder`, which records nothing.
@@ -98,8 +98,8 @@ It was measured with a range whose results were 5,000 integers.
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """One event holds at most this much of the script's output."""
 OUTPUT_CHECK_BYTES: Final = 1 << 20
-"""The disk's free space is checked each time that the output has grown by this much. The check
-keeps the output from using up the room that is needed to record how the job ended.
+"""The disk's free space is checked each time that the output has grown by this much. The output
+must leave enough room to record how the job ended.
 """
 BLOBS_NAMED_MAX: Final = 1 << 16
 """Tasks can store blobs of their own, and the log records which task stored each. At most this many
@@ -241,8 +241,8 @@ class EventRecorder(Recorder):
     # ---- recording ----
 
     def _append(self, event: JobEvent | _Unstored | _Unhashed) -> None:
-        """Propose the event to the log at once, or queue it if it or an earlier event has to
-        wait.
+        """Propose the event to the log at once. If this event or an earlier one has to wait, queue
+        the event instead.
         """
         self._appended += 1
         if not self._queue and not isinstance(event, _WAITING):
@@ -279,8 +279,8 @@ class EventRecorder(Recorder):
         await self._replica.committed(self._sequence, patient=True)
 
     def _inline(self, data: bytes) -> Where:
-        """Return `data` and charge it to the budget if it may go into the log itself, or return
-        None.
+        """Return `data` if it may go into the log itself, and charge it to the budget. Otherwise
+        return None.
         """
         if len(data) > INLINE_RANGE_BYTES or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
             return None
@@ -305,7 +305,8 @@ class EventRecorder(Recorder):
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
         short = tuple((count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces)
-        # A replay can match a segment with a single task by its hash alone, without the bytes.
+        # If a segment holds only one task, a replay can match it by its hash alone. The bytes
+        # aren't needed.
         alone = all(count == 1 for count, _, _ in pieces)
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
             self._append(SegmentsCut(stage, first, short))
@@ -564,8 +565,8 @@ class EventRecorder(Recorder):
         )
 
     async def _store_items(self, items: list[_Unstored]) -> list[Stored | None]:
-        """Store the items in one blob and return their locations, which are all None if that
-        fails.
+        """Store the items in one blob, and return their locations. If storing fails, all locations
+        are None.
         """
         total = sum(item.size for item in items)
         try:

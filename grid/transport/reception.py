@@ -45,8 +45,8 @@ log = logging.getLogger(__name__)
 ACCEPT_PAUSE_S: Final = 0.1
 """The pause after `accept` has failed, for example because no file descriptor was free."""
 ADMIT_MARGIN_S: Final = 1.0
-"""The margin by which the check of an invite times out before the joining machine's own timeout.
-The joining machine is then still waiting, and can be sent the reason for the failure.
+"""The check of an invite times out this much earlier than the joining machine does. The joining
+machine is then still waiting, and can be sent the reason for the failure.
 """
 
 
@@ -65,8 +65,8 @@ class Reception:
         """Set the callbacks into the mesh.
 
         `accept` decides on a member's connection. `addresses_for_joiner` returns the members'
-        addresses for a joining machine. `incompatible` is called with the host and the protocol
-        version of a caller whose version differs from ours.
+        addresses for a joining machine. `incompatible` is called if a caller's protocol version
+        differs from ours. It gets the caller's host and version.
         """
         self._incompatible = incompatible
         self._accept = accept

@@ -6,9 +6,9 @@ other's connections, so only the process that started first stays in the grid.
 Twins can meet directly, or a third peer can notice them. Suppose that C is connected to A when a
 younger process B connects with A's key:
 
-1. C sends A a `TWIN` request with the handshake signature of B, which is unique to B's process.
+1. C sends A a `TWIN` request with B's handshake signature. That signature is unique to B's process.
 2. If A does not answer, C assumes that A has merely restarted as B, and accepts B.
-3. Otherwise A signs B's handshake signature, and C refuses B with A's signature as proof.
+3. Otherwise A signs B's handshake signature, and C refuses B. C sends A's signature to B as proof.
 4. B verifies the proof and sets the event `displaced`, which makes B leave the grid.
 
 Only a holder of the key can make the proof, so a hostile member cannot stop a peer with a false
@@ -71,9 +71,9 @@ class Twins:
         except codec.CodecError as error:
             raise RemoteError("garbled", str(error)) from error
         if displaced or signature == self._credentials.signature:
-            # The request's claim that this process is the younger twin is not trusted without a
-            # proof. Keep reconnecting: if the claim is true, the next attempt is refused with a
-            # proof.
+            # The request claims that this process is the younger twin. We don't trust that claim
+            # without a proof. Keep reconnecting: if the claim is true, the next attempt is refused
+            # with a proof.
             remote.wanted = True
             return b""
         self.found[self._credentials.identity.id] = address

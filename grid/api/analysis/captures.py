@@ -1,10 +1,9 @@
-"""Detects whether the objects that a function or class uses have changed since that function or
-class was sent to the workers.
+"""Detects changes to the objects that a function or class uses.
 
-`grid.submit` sends a function once for a whole series of calls, together with the globals, closure
-variables, defaults and classes that it uses. These are the function's captures. If the script
-changes one of them, later calls must not run with the old value. Each `submit` therefore checks the
-captures, and sends the function again if they have changed.
+`grid.submit` sends a function once for a whole series of calls. It also sends the globals, closure
+variables, defaults and classes that the function uses. These are the function's captures. If the
+script changes one of them, later calls must not run with the old value. Each `submit` therefore
+checks the captures, and sends the function again if they have changed.
 
 - A rebound name is detected by comparing object identities. This covers the function itself and all
   functions and classes that are sent with it.
@@ -35,7 +34,7 @@ from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
 
 COMPARED_BYTES_WARN = 100 << 20
-"""The total number of bytes that may be compared for one function before the user is warned."""
+"""The user is warned once the comparisons for one function total more than this many bytes."""
 CHUNK_BYTES = 256 << 10
 """The number of bytes of a buffer that are copied and compared at a time. A copy of this size stays
 in the processor's cache, so it costs almost nothing.
@@ -78,8 +77,8 @@ class Captures:
         pickler = CloudPickler(io.BytesIO())
         pickler.dump(thing)
         self._bound: dict[int, tuple[Any, dict[str, Any]]] = {}
-        """The watched namespaces by `id`, each with the values that its names had. A namespace is a
-        function's globals, or the attributes of a function or class.
+        """The watched namespaces, keyed by `id`. Each comes with a snapshot of its values. A
+        namespace is a function's globals, or the attributes of a function or class.
         """
         self._cells: list[tuple[types.CellType, Any]] = []
         self._attributes: list[tuple[Any, int]] = []
@@ -102,8 +101,9 @@ class Captures:
         ]
         self._own = _parts(thing) if isinstance(thing, types.FunctionType) else None
         self.closed = purity.is_closed(thing, pickler.by_value)
-        """True if the callable is proven to use nothing but its arguments and its captures,
-        provided that the arguments are scalars. For example, it can't open files. See `purity.py`.
+        """True if the callable is proven to use only its arguments and its captures. The proof
+        assumes that the arguments are scalars. Such a callable can't open files, for example. See
+        `purity.py`.
         """
         self._data = list(data.values())
         """The captured values that can change in place, each with a description for the warning."""

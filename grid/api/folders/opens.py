@@ -2,9 +2,9 @@
 
 Each worker has its own copy of the job's folder, and the script merges the files that tasks leave
 there. A file's contents alone don't say how to merge it. Suppose that two tasks each leave a new
-`log.txt` with one line. The script must end up with both lines if the tasks appended, and with only
-the later line if they overwrote. inotify reports the same events in both cases. Only the flags of
-the `open` call differ, so this module records them for `folder.py`.
+`log.txt` with one line. If the tasks appended, the script must end up with both lines. If they
+overwrote the file, it must end up with only the later line. inotify reports the same events in both
+cases. Only the flags of the `open` call differ, so this module records them for `folder.py`.
 
 Patches of `open` and `os.open` record the flags of Python's calls on every system. Where possible,
 the kernel also reports appends by C code and by other processes (`grid.platform.appends`).
@@ -39,8 +39,8 @@ is ignored.
 """
 
 opened: dict[str, tuple[int, int]] = {}
-"""Maps each absolute path to a pair: the flags of its first open for writing, and the union of the
-flags of all such opens.
+"""Maps each absolute path to a pair of flag sets. The first holds the flags of the path's first
+open for writing. The second is the union of the flags of all its opens for writing.
 """
 missing: set[str] = set()
 """The absolute paths where the task looked for a file and found none. If the task later creates

@@ -3,8 +3,9 @@
 It turns the tables into Parquet files, submits one task that plans the query, and then runs the
 plan's stages. A stage is a part of the plan whose tasks are independent of each other.
 
-A script that is restarted after a failure can reuse only the results of identical calls. The tasks
-submitted here therefore depend only on the query, its files and the results of earlier tasks.
+A script may be restarted after a failure. It can then reuse an earlier result only if it makes an
+identical call. The tasks submitted here therefore depend only on the query, its files and the
+results of earlier tasks.
 
 There are two fallbacks. If a task runs out of memory, the query is planned again in "frugal" mode,
 with smaller partitions and with joins that can spill to disk. If a stage fails for a reason other
@@ -216,8 +217,8 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
     uses only this machine.
     """
     size = sum(file.size for table in tables.values() for file in table.files)
-    # If the script is not connected to a grid, `current` starts a private one on this machine. Only
-    # then can `is_embedded` report that such a grid is in use.
+    # If the script is not connected to a grid, `current` starts a private one on this machine.
+    # `is_embedded` detects that private grid only after it has started.
     current()
     return not _partitions() and size <= THREADS_BYTES_MAX and is_embedded() and grid.slots() > 1
 

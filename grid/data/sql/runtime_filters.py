@@ -9,7 +9,7 @@ is placed in the stage that produces the large (right) side, so that stage has t
 side.
 
 The planning task calls `added` to insert filters wherever they might help. Just before a stage
-runs, the real size of the small side is known, and the script calls `pruned` to remove the filters
+runs, the real size of the small side is known. The script then calls `pruned` to remove the filters
 that would cost too much. This module does no I/O.
 
 These rules keep the query correct:
@@ -40,7 +40,9 @@ A filter is worthwhile if the small side is at most `BYTES_MIN`, and never if it
 `BYTES_MAX`. In between, `INPUT_RATIO` decides.
 """
 INPUT_RATIO = 8
-"""The factor by which a task's own input must exceed the small side for a filter to pay off."""
+"""A filter pays off if a task's own input is at least this many times as large as the small
+side.
+"""
 PIECES_MAX = 256
 """The maximum number of files that the small side may have. Every task may need one request to
 fetch each file.
@@ -71,12 +73,12 @@ class _Keys(NamedTuple):
 def added(stages: list[Stage]) -> list[Stage]:
     """Return the stages with runtime filters added.
 
-    A join gets a filter only if its small side is restricted by a condition, because only then is
-    that side likely to have few keys.
+    A join gets a filter only if a condition restricts its small side. Without a condition, that
+    side is unlikely to have few keys.
     """
     placer = _Placer(stages)
-    # Start with the last stage. A filter makes the side that it is applied to smaller, which can
-    # make a filter for an earlier join worthwhile.
+    # Start with the last stage. A filter shrinks the side that it is applied to. That can make a
+    # filter for an earlier join worthwhile.
     for stage in reversed(stages):
         for node in stage.root.walk():
             if node.kind == Kind.HASH_JOIN:
@@ -127,7 +129,7 @@ class _Placer:
                     return
 
     def _lineage(self, number: int) -> set[int]:
-        """Return the stage number `number`, and those of all stages on which that stage depends."""
+        """Return `number` and the numbers of all stages on which that stage depends."""
         found: set[int] = set()
         new = {number}
         while new:
@@ -136,7 +138,7 @@ class _Placer:
         return found
 
     def _sink(self, node: Node, column: _Column, keys: _Keys, barred: set[int]) -> bool:
-        """Trace `column` of `node` back to the earliest stage that allows a filter, and add it
+        """Trace `column` of `node` back to the earliest stage that allows a filter. Add the filter
         there.
 
         The stages in `barred` are excluded. Return whether a suitable stage was found.

@@ -1,7 +1,7 @@
 """Accepts, stores and leads the jobs on this peer, and answers questions about all jobs.
 
-A job's calls, results and output are recorded in a Raft log, of which several peers store a
-replica. The peer that leads the log also runs the job's script.
+A job's calls, results and output are recorded in a Raft log. Several peers store a replica of that
+log. The peer that leads the log also runs the job's script.
 
 The life of a job:
 

@@ -1,9 +1,9 @@
 """Finds a peer that can answer a question about a job, and retries when peers fail.
 
 A user may run `grid show`, `grid logs` or `grid cancel` on any machine, but only some peers have
-the job: its leader, which runs the script, and the peers that store a replica of its log. The
-leader can also change at any moment. `JobQueries.ask` hides all this from the commands. It tries
-these places in order:
+the job. These are its leader, which runs the script, and the peers that store a replica of its log.
+The leader can also change at any moment. `JobQueries.ask` hides all this from the commands. It
+tries these places in order:
 
 1. This peer, if it leads the job or has the job's outcome.
 2. The leader named in the job's latest announcement, a status message that spreads between peers.
@@ -11,15 +11,15 @@ these places in order:
 4. The other known replicas.
 5. Other connected peers, which may have become replicas without an announcement.
 
-Replicas report only what is committed to the log, so their answers are safe to use while the job
-has no leader or after it has ended. Only the first two places are tried for "cancel". If no place
-answers, the search starts again at the next announcement or after `RETRY_S`.
+Replicas report only what is committed to the log, so their answers are safe to use. That holds
+while the job has no leader, and after the job has ended. Only the first two places are tried for
+"cancel". If no place answers, the search starts again at the next announcement or after `RETRY_S`.
 
 - A peer that is not known to be a replica must first prove that it is or was one.
 - A job is reported as removed only after every machine that may still keep it has been asked.
-- After `GIVE_UP_S` without an answer, the question fails. A poll (a request that waits for new
-  output) doesn't fail in this way if this peer has a replica of the job, because that replica keeps
-  answering.
+- After `GIVE_UP_S` without an answer, the question fails. A poll is a request that waits for new
+  output. If this peer has a replica of the job, that replica keeps answering polls. A poll then
+  doesn't fail in this way.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ ELSEWHERE: Final = frozenset(
     }
     | {REMOVED}
 )
-"""The error codes after which another peer may still have the answer."""
+"""If a peer fails with one of these error codes, another peer may still have the answer."""
 
 
 @dataclass
@@ -193,8 +193,8 @@ class _Question:
         self._until_s = trio.current_time() + min(
             float(params.get("wait_s", 0.0)), limits.POLL_S_MAX
         )
-        # This maps each leader that failed to answer, identified together with its term of office,
-        # to the time of the failure.
+        # For each leader that didn't answer, this holds the time of the failure. The key identifies
+        # both the leader and its term of office.
         self._unreached: dict[tuple[Any, ...], float] = {}
         self._error = _unknown(job)
 
@@ -265,8 +265,8 @@ class _Question:
             return self._error
         if entry is not None and not entry.live and self._error.code == "unknown-job":
             # Every peer that was asked says that it doesn't know the job. We conclude that the job
-            # was removed, because peers may have no record of a removal: older releases keep none,
-            # and this release doesn't keep them forever.
+            # was removed, even without a record of the removal. Older releases keep no such
+            # records, and this release doesn't keep them forever.
             text = (
                 f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no "
                 "machine keeps it"
@@ -441,8 +441,7 @@ class _Question:
             self._error = error
 
     def _prints_lost(self) -> bool:
-        """Return whether the question asks for a task's printed text, and a replica has answered
-        that the text is lost.
+        """Return whether a replica has answered that a task's printed text is lost.
 
         Only the job's leader stores that text, so no other replica needs to be asked.
         """

@@ -1,8 +1,8 @@
 """The migration step that converts the data of release 19180a6 (format 1) to format 2.
 
-Releases are named by their commits. A peer's home (data folder) stores the peer's identity,
-membership, contacts, blobs (files named by their hashes) and jobs' output in the same way in both
-formats. These things differ:
+Releases are named by their commits. Much of a peer's home (data folder) is the same in both
+formats. That includes the peer's identity, membership and contacts, its blobs (files named by their
+hashes), and the output of jobs. These things differ:
 
 - A job's spec (its description) has different options. The spec is signed, and the job's id is the
   spec's hash, so the spec is never rewritten. `JobSpec.from_earlier_layout` reads the old form
@@ -116,13 +116,13 @@ def _belongs_here(folder: Path, home: Home, me: PeerId | None) -> bool:
 
 
 def _convert_job(folder: Path, signed: SignedSpec | None, me: PeerId | None, disk: Disk) -> None:
-    # The outcome is converted even if the spec is damaged, so that the job's files are readable if
-    # the user restores the spec later.
+    # The outcome is converted even if the spec is damaged. If the user restores the spec later, the
+    # job's files are then readable.
     _convert_outcome(folder / "outcome", disk)
     if signed is None and (folder / "spec").exists():
         return
-    # The scratch folders are removed even if there is no spec, because a peer that only ran the
-    # job's tasks has those folders but no spec.
+    # The scratch folders are removed even if there is no spec. A peer that only ran the job's tasks
+    # has those folders but no spec.
     for name in SCRATCH:
         trees.remove(folder / name)
     if signed is None:

@@ -1,4 +1,4 @@
-"""Bars peers that were proven to have returned a wrong result from running further jobs.
+"""Bars a peer from further jobs once it is proven to have returned a wrong result.
 
 With `--verify`, several machines run the same task and sign the hash of their results. If one
 machine disagrees with the others, the job's leader (the peer that runs its script) acts as the
@@ -6,8 +6,8 @@ judge: it signs a verdict that contains the conflicting signatures. The signed v
 *evidence*. A *finding* is what the evidence proves: that a certain peer has returned a wrong result
 (see `grid.protocol.evidence`).
 
-Each peer verifies new evidence, forwards it once to its connected peers, and saves it so that it
-survives a restart. A finding expires after a fixed time.
+Each peer verifies new evidence and forwards it once to its connected peers. It also saves the
+evidence, which thus survives a restart. A finding expires after a fixed time.
 
 The accused peer is barred only from the jobs of the judge's owner (the user to whom the judge
 belongs). The author of a script can make any machine's result differ on purpose, so a wider ban
@@ -33,9 +33,9 @@ from grid.replication import aside
 from grid.storage.disk import write_file
 
 FINDINGS_MAX: Final = 32
-"""The maximum number of findings that are kept for the jobs of this peer's owner. Equally many more
-are kept for the jobs of all other owners combined. In total, the findings typically take 100 KB,
-and at most 2.5 MB.
+"""The maximum number of findings that are kept for the jobs of this peer's owner. The jobs of all
+other owners share a second allowance of the same size. In total, the findings typically take 100
+KB, and at most 2.5 MB.
 """
 log = logging.getLogger(__name__)
 

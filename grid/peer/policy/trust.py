@@ -8,8 +8,8 @@ announces to others.
 - A name or an id prefix is resolved once, when the user types it. Only the full id is used
   afterwards.
 - A machine's certificate names its owner, but an admin can sign a certificate with any owner in it.
-  The certificate alone does not justify trust. Machines of the same owner are therefore
-  trusted automatically only after this machine has made or used an invite with `--same-owner`.
+  The certificate alone does not justify trust. Machines of the same owner are therefore not trusted
+  by default. They are trusted once this machine has made or used an invite with `--same-owner`.
 - The list applies to one grid. If its file is damaged, no machine is trusted.
 """
 

@@ -28,14 +28,11 @@ from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement
 
 CONFLICTS_MAX: Final = 4
-"""The maximum number of conflicting outcomes that are remembered for one job. Conflicts are rare,
-because each requires a network partition that separates some of the job's machines from the
-majority.
+"""The maximum number of conflicting outcomes that are remembered for one job. Conflicts are rare.
+Each requires a network partition that separates some of the job's machines from the majority.
 """
 ENDS_TOLD_MAX: Final = 64
-"""The maximum number of announcements of ended branches that are sent to a peer when it
-connects.
-"""
+"""When a peer connects, it is sent the announcements of at most this many ended branches."""
 VOTERS_KNOWN_MAX: Final = 64
 """The maximum number of peers that are remembered as storing one job's log. This is twice the
 largest number of peers that can store the log at one time.
@@ -70,7 +67,9 @@ class Entry:
     heard_s: float
     """The time at which the stored announcement arrived."""
     voters: tuple[bytes, ...] = ()
-    """The peers that store the job's log according to accepted announcements, most recent first."""
+    """The peers that store the job's log, as listed in the accepted announcements. The most
+    recently listed peers come first.
+    """
     conflicts: tuple[Conflict, ...] = ()
     over: bool = False
     """True if a peer that stores the outcome has reported that the job ended. The flag is needed
@@ -148,8 +147,9 @@ class JobBoard:
         return wins(standing(announcement), standing(known.announcement))
 
     def is_conflict(self, job: JobId, announcement: Announcement) -> bool:
-        """Return whether `announcement` reports a new outcome on a different branch than the stored
-        announcement.
+        """Return whether `announcement` reports a new, conflicting outcome.
+
+        An outcome conflicts if its branch differs from that of the stored announcement.
         """
         known = self._entries.get(job)
         if (

@@ -2,15 +2,15 @@
 
 The machines of a grid may run different releases, so a job that uses a new feature must stay off
 machines that lack it. Features that are known at submission are listed in the job's signed
-description (`JobSpec.needs`). That description cannot change, so a feature that the script first
-uses while it runs is recorded in this table instead. A peer learns of such a need from its copy of
+description (`JobSpec.needs`). That description cannot change. If the running script starts to use
+another feature, this table records that need instead. A peer learns of such a need from its copy of
 the job's log, from the script itself, or from the peer that gives it tasks. A need is never
 withdrawn.
 
-The table is looked up by a job's description rather than its id, because that is what the code has
-at hand when it asks whether a peer may run a job. A single check in `grid.peer.policy.access` can
-thus keep a peer that lacks a feature from storing the job's log, leading the job or running its
-tasks.
+The table is looked up by a job's description rather than its id. The code has the description at
+hand when it asks whether a peer may run a job. A single check in `grid.peer.policy.access` can thus
+exclude a peer that lacks a feature. Such a peer doesn't store the job's log, lead the job or run
+its tasks.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class NeedTable:
                 del self._needs[next(iter(self._needs))]
 
     def missing(self, spec: JobSpec, offered: Collection[str]) -> tuple[str, ...]:
-        """Return the job's needs that a peer with the features `offered` lacks."""
+        """Return the job's needs that are missing from `offered`, a peer's features."""
         return tuple(name for name in self.of(spec) if name not in offered)
 
 

@@ -2,8 +2,8 @@
 
 The driver connects the script's grid calls to the daemon, and otherwise behaves like `python
 job.py`. The script is the real `__main__` module, its folder comes first in `sys.path`, and the
-exit status is the one that Python would return. The process ends through Python's normal shutdown,
-during which `grid.api.session.shutdown` waits for unfinished tasks.
+exit status is the one that Python would return. The process ends through Python's normal shutdown.
+At that point, `grid.api.session.shutdown` waits for unfinished tasks.
 """
 
 from __future__ import annotations

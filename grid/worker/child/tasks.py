@@ -1,14 +1,14 @@
 """The inner loop of a worker process, which runs a bundle (a batch of tasks) in the main thread.
 
 A job may have millions of trivial tasks, so the overhead per task must stay near 0.1 microseconds.
-The loop therefore does no hashing, locking, sending or timing for a single task, unless the task
-has a time limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two groups it
-sends results, collects the tasks' files and output, and restores the process's settings.
+The loop therefore does no hashing, locking, sending or timing per task, unless the task has a time
+limit. It runs tasks in groups that take about `CHECK_INTERVAL_NS`. Between two groups it sends
+results, collects the tasks' files and output, and restores the process's settings.
 
 Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
-it shares with the daemon. After a crash, the cell shows the daemon which task was running. The
-cell holds four integers: the running task's index or -1, its start time, the bundle's number, and
-the index of the last task that ran.
+it shares with the daemon. After a crash, the cell shows the daemon which task was running. The cell
+holds four integers: the running task's index or -1, its start time, the bundle's number, and the
+index of the last task that ran.
 """
 
 from __future__ import annotations
@@ -40,8 +40,9 @@ from grid.worker.child.seeding import Seeder
 from grid.worker.child.tidy import Tidy
 
 CHECK_INTERVAL_NS: Final = 500_000
-"""The target duration of a group of tasks. The size of the groups adapts to reach it. If tasks
-suddenly become slow within a group, the worker's background thread sends the earlier results.
+"""The target duration of a group of tasks. The size of the groups adapts to reach it. Tasks may
+suddenly become slow within a group. The worker's background thread then sends the results that are
+already finished.
 """
 GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024
@@ -300,7 +301,7 @@ class _TaskSession(Session):
 
     @property
     def task(self) -> tuple[int, int, int]:
-        """The (stage, index, attempt) of the running task, or the last value set if none runs."""
+        """The running task's (stage, index, attempt). Between tasks, it is the last value set."""
         stage, index, attempt = self._set
         running = self._cell[0]
         return stage, index if running < 0 else running, attempt

@@ -1,9 +1,9 @@
 """Compiles the modules that every job imports, so that sandboxed processes start quickly.
 
-uv installs packages and interpreters without bytecode. A sandbox sees them read-only and can't
-cache what it compiles, so every process of every job would take a second to start. The daemon
-therefore compiles them in the background when it starts its first sandbox. It compiles only its own
-installation, never a job's files.
+uv installs packages and interpreters without bytecode. A sandbox sees them read-only, and can't
+cache what it compiles. Every process of every job would take a second to start. The daemon
+therefore compiles the modules in the background when it starts its first sandbox. It compiles only
+its own installation, never a job's files.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ import trio
 
 from grid.worker.processes.sandbox_spec import libraries
 
-# The program that compiles the files whose paths it reads from stdin. It compiles no more files
-# once the daemon that started it has exited.
+# This program reads paths from stdin and compiles those files. It compiles no more files once the
+# daemon that started it has exited.
 COMPILE: Final = """
 import compileall, os, sys
 peer = os.getppid()

@@ -2,8 +2,8 @@
 
 The child is either a worker, which runs a job's tasks, or a driver, which runs a job's script.
 
-The connection has up to three parts. A Unix socket carries frames, each a message with a body, in
-both directions. A worker also has a pipe for its stderr, and a progress cell. The cell is a few
+The connection has up to three parts. A Unix socket carries frames in both directions. A frame is a
+message with a body. A worker also has a pipe for its stderr, and a progress cell. The cell is a few
 bytes of shared memory in which the worker notes the task that it is running. The daemon can read
 the cell even after the worker has crashed.
 
@@ -71,8 +71,8 @@ class ChildChannel:
         self._out_waiting = trio.Event()
         self._cell = cell
         self._stages: dict[int, int] = {}
-        """The stage (the `map` or function) that each unfinished bundle belongs to, by bundle
-        number. A bundle is a batch of tasks that was sent to the child.
+        """Maps the number of each unfinished bundle to its stage (the `map` or function). A bundle
+        is a batch of tasks that was sent to the child.
         """
         self._finished = (-1, -1)
         """The (number, stage) of the last finished bundle, whose output may still be in the

@@ -50,8 +50,8 @@ def take_cgroup(folder: Path | None) -> Path | None:
         # Root can write to every cgroup, so for root only an explicit mark proves delegation.
         marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
-            # A cgroup that enables controllers for its children can't contain processes itself, so
-            # the daemon first moves into a child cgroup.
+            # If a cgroup enables controllers for its children, it can't contain processes itself.
+            # The daemon therefore first moves into a child cgroup.
             (folder / "peer").mkdir(exist_ok=True)
             (folder / "peer/cgroup.procs").write_text(str(os.getpid()))
             (folder / "cgroup.subtree_control").write_text(" ".join(wanted))

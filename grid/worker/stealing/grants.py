@@ -1,9 +1,10 @@
 """Hands queued tasks to another machine that has asked for work, without losing any on the way.
 
-**The problem.** An idle peer (the thief) may ask any peer that has queued tasks of a job, not only
-the job's leader. Tasks therefore move between peers without the leader's involvement. Either peer
-may crash during a transfer, and messages may be lost. The leader must still notice every task that
-no peer will run, and it must not accept results from a peer that was never given the task.
+**The problem.** An idle peer (the thief) asks other peers for a job's tasks. It may ask any peer
+with tasks in its queue, and not only the job's leader. Tasks therefore move between peers without
+the leader's involvement. Either peer may crash during a transfer, and messages may be lost. The
+leader must still notice every task that no peer will run. It must also reject a result from a peer
+that was never given the task.
 
 **The approach.** Tasks move in a grant, a list of task ranges that the giving peer signs. The
 transfer has three steps:
@@ -15,8 +16,8 @@ transfer has three steps:
    signatures leads back to a leader, and proves the thief's right to run them.
 3. The thief queues the tasks and acknowledges the grant. Only then does the giver forget them.
 
-Separately, each peer sends the leader regular heartbeats that claim all the tasks it holds. The
-leader queues a task again if no peer claims it.
+Separately, each peer sends the leader regular heartbeats. A heartbeat *claims* all the tasks that
+the peer holds. The leader queues a task again if no peer claims it.
 
 **The invariant.** During a transfer, at least one peer always claims the tasks. The giver claims
 them until the acknowledgement arrives, and the thief claims them from the moment it accepts. If the
@@ -55,19 +56,18 @@ SEGMENTS_MAX = 512
 holds the pickled arguments of consecutive tasks.
 """
 STAGE_BYTES = 512
-"""The approximate size of a signed declaration, in which the leader names the function and options
-of a stage (one `map`, for example).
+"""The approximate size of a signed declaration. In a declaration, the leader names the function and
+options of a stage (one `map`, for example).
 """
 REF_BYTES = 40
 """The approximate size of a reference to a stored file that a segment's tasks will read."""
 KNOWN_RANGES_MAX = 64
-"""The maximum number of ranges that are read from a thief's list of the stages that it already
-knows.
-"""
+"""A thief lists the stages that it already knows, as ranges. At most this many ranges are read."""
 
 Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
-"""A function that removes from the queue the tasks whose data is already on the thief's machine. It
-returns those tasks, and the number of seconds for which the thief should not pass them on.
+"""A function that finds the queued tasks whose data is already on the thief's machine. It removes
+those tasks from the queue and returns them. It also returns the number of seconds for which the
+thief should not pass them on.
 """
 
 
@@ -119,8 +119,8 @@ class Granter:
 
         Shares are measured in estimated run time, counting only tasks that the thief can run.
         `thieves` is the number of peers that are looking for work. The thief's share of the queue
-        is 1/(1+thieves). The share is raised if needed, so that the thief gets one task for each of
-        its slots (cores), but it never exceeds half of the queue.
+        is 1/(1+thieves). If needed, the share is raised to give the thief one task for each of its
+        slots (cores). The share never exceeds half of the queue.
 
         If `works` is given, those ranges are granted instead, and the queue is not touched. If
         building the grant fails or is cancelled, its tasks are put into this peer's queue.
@@ -258,7 +258,7 @@ class Granter:
         return joined(kept), []
 
     def _boundary(self, stage: int, index: int) -> int:
-        """Move a split point back to the start of its segment, if it lies in the first half.
+        """If a split point lies in the first half of its segment, move it to the segment's start.
 
         If the split is at a segment's start, only one of the two peers has to hold that segment.
         """
