@@ -21,8 +21,8 @@ from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
-"""The maximum number of warnings that `grid jobs` shows about stored data that this machine can't
-read. More warnings would push the list of jobs off the screen.
+"""`grid jobs` warns about stored data that this machine can't read. It shows at most this many
+warnings, because more would push the list of jobs off the screen.
 """
 
 
@@ -145,7 +145,7 @@ def _show(job: Mapping[str, Any]) -> None:
 
 
 def _kept_until(job: Mapping[str, Any]) -> str:
-    """Return the time at which an ended job will be removed from the machine that answered."""
+    """Return the time at which the machine that answered will remove an ended job."""
     if "kept_until_s" not in job:
         return ""
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(job["kept_until_s"]))

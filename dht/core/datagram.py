@@ -90,7 +90,7 @@ class Envelope(NamedTuple):
 
 
 class OtherVersion(Exception):
-    """The datagram's protocol version, which is given in `args[0]`, differs from ours."""
+    """The datagram's protocol version differs from ours. `args[0]` is the datagram's version."""
 
 
 def seal(grid: bytes, sender: Identity, packet: Packet) -> bytes:

@@ -12,10 +12,11 @@ the founder A invites B and B invites C, then C's chain is (root signs A, A sign
   use this field to decide whose jobs run without a sandbox, so a signer must not be able to name an
   arbitrary person. The owner must be the new machine itself or the signer's owner, unless the
   signer is an admin.
-- A revoked key invalidates every chain that contains it, unless an admin has exempted a certificate
-  that comes after that key in the chain (see `Amendments.kept`).
-- An expired certificate also invalidates the chain, unless that certificate, or one after it in the
-  chain, has had its lifetime extended.
+- A revoked key invalidates every chain that contains it. However, an admin can exempt a later
+  certificate in the chain (see `Amendments.kept`). Revocations above that certificate then have no
+  effect on the chain.
+- An expired certificate also invalidates the chain. Extending that certificate, or a later one in
+  the chain, keeps the chain valid.
 - A chain's signatures are verified once and the result is cached. Expiry and revocation are checked
   on every use.
 """

@@ -11,15 +11,17 @@ which say which certificates are still valid.
   accepted, so those that an admin signed before its own revocation stay in force.
 - Each admission names a sponsor, and the admitted certificate is void if the sponsor is revoked.
   The sponsor is the inviter's certificate chain or, for a renewal, the member's previous chain. A
-  revoked member therefore gains nothing by renewing or by using its invite at a peer that has not
-  yet heard of the revocation.
+  revoked member might renew, or use its invite, at a peer that has not yet heard of the revocation.
+  The new certificate is still void.
 - Peers that cannot reach each other may admit more machines than an invite allows. The admissions
   are then ranked, and those beyond the invite's limit are void. Admissions that the inviter signed
   rank first. Among the rest, earlier ones rank first, and the lower key breaks a tie. For example,
-  if a single-use invite admits A at 10:00 and B at 10:05 on two sides of a partition, and the
-  inviter signed neither admission, then B's certificate becomes void when the sides meet.
-- A new member must be able to learn statements whose signers have since expired. Such a statement
-  is accepted only from a sender that has the `INVITE` role (the `vouched` argument).
+  suppose that a single-use invite is used on both sides of a partition. A joins at 10:00 and B at
+  10:05, and the inviter signs neither admission. B's certificate then becomes void when the sides
+  meet.
+- A new member must be able to learn a statement even if the signer's certificate has since expired.
+  Such a statement is accepted only from a sender that has the `INVITE` role (the `vouched`
+  argument).
 - Each kind of statement has its own size quota, and this peer's own statements have separate
   quotas. A flood of other statements therefore cannot keep out a revocation or the machines that
   this peer invites.
@@ -59,8 +61,8 @@ PAGE_BYTES = 128 << 10
 Verifying a page takes about 0.1 s.
 """
 DISPUTE_S = 7 * 86_400
-"""The time after an invite's expiry during which a conflicting statement can still void an
-admission that used the invite. The period gives a network partition time to heal.
+"""An admission can be disputed for this long after its invite has expired. Until then, a
+conflicting statement can void the admission. The period gives a network partition time to heal.
 """
 CLOCK_SKEW_S = 86_400
 
@@ -382,9 +384,9 @@ class Roster:
         """
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]
-        # This peer's own extension is sent first. The chain of a machine that this peer admits
-        # contains this peer's certificate, which can look expired to a receiver that lacks the
-        # extension.
+        # This peer's own extension is sent first. When this peer admits a machine, this peer's
+        # certificate becomes part of that machine's chain. Without the extension, the certificate
+        # can look expired to the receiver.
         extensions.sort(key=lambda each: signer(each) != self._me)
         admissions = sorted((each for each in statements if isinstance(each, Admitted)), key=_rank)
         return encode(list(_page([*extensions[:1], *endings, *extensions[1:], *admissions])))

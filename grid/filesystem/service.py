@@ -36,8 +36,8 @@ from grid.storage.exchange import Exchange
 
 POLL_S: Final = 0.25
 STALLED_S: Final = 30.0
-"""The time without progress after which a leaving peer stops waiting for other peers to copy its
-files.
+"""A leaving peer waits for other peers to copy its files. It gives up after this long without
+progress.
 """
 REASONS: Final = {
     errno.EACCES: (
@@ -56,8 +56,9 @@ REASONS: Final = {
 
 
 class FileService:
-    """Answers local requests about `grid://`. The function `name` returns the machine name of a
-    peer, for reports.
+    """Answers local requests about `grid://`.
+
+    The function `name` returns a peer's machine name, which is used in reports.
     """
 
     def __init__(
@@ -210,8 +211,8 @@ class FileService:
     async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
         """Wait until the handover is complete or has stalled.
 
-        Return the number of files that still exist only on this peer, and a flag that is true if no
-        other peer is available to take them.
+        Return (count, alone). `count` is the number of files that still exist only on this peer.
+        `alone` is true if no other peer is available to take them.
         """
         peers, before, moved_s = self.node.peers, None, 0.0
         while True:

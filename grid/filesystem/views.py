@@ -39,7 +39,7 @@ def sign(path: str, blob: bytes, author: Membership) -> bytes:
 def is_signed(path: str, blob: bytes, signed: bytes, grid: bytes) -> bool:
     """Return whether `signed` is a valid signature for the content `blob` at `path`.
 
-    The signer must be a member of the grid whose role allows it to submit jobs.
+    The signer must be a member of the grid, and its role must allow it to submit jobs.
     """
     try:
         signature, chain = codec.decode(signed, tuple[bytes, Chain])

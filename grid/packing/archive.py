@@ -1,8 +1,8 @@
 """Writes a job's archive, the tar file that every machine unpacks before it runs the job's code.
 
-A script's archive is a snapshot of part of the user's disk. To choose its root, we find the deepest
-folder that contains the script, the working folder and all packed files, and take that folder's
-parent. Relative paths and folder names are therefore the same on every machine as on the user's
+A script's archive is a snapshot of part of the user's disk. We find the deepest folder that
+contains the script, the working folder and all packed files. That folder's parent is the archive's
+root. Relative paths and folder names are therefore the same on every machine as on the user's
 machine.
 
 Files keep their modes and modification times, and symbolic links are followed. The same files

@@ -74,9 +74,10 @@ When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False
 queue is full, the connection stops reading.
 """
 UNREPORTED_LINKS_MAX: Final = 8
-"""The maximum number of control connections (those for messages, not blobs) with one peer. A closed
-connection still counts until the transport has reported its messages and its end to the rest of the
-daemon. At the limit, further connections from that peer are refused.
+"""The maximum number of control connections (those for messages, not blobs) with one peer.
+
+A closed connection still counts until the daemon has received its messages and learned that it
+closed. At the limit, further connections from that peer are refused.
 """
 REQUESTS_RUNNING_MAX: Final = 64
 """The maximum number of requests from one peer that are handled concurrently."""
@@ -95,22 +96,25 @@ HALF_OPEN_MAX: Final = 512
 """The maximum number of incoming handshakes in progress.
 
 At the limit, we pick the host with the most handshakes and abort its oldest. A handshake takes only
-milliseconds, but the limit must be high, because all peers that learn of a new job connect to the
-peer that runs it at nearly the same time.
+milliseconds, but the limit must still be high. When a new job is announced, all peers connect to
+the job's machine at nearly the same time.
 """
 HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
-"""The rate per second and the burst size for one host's handshakes that do not prove membership.
-The rate is high enough that even a full queue of `HALF_OPEN_MAX` handshakes gets started before any
-of them times out.
+"""The rate limit for each host, as (handshakes per second, burst size). It counts only handshakes
+that do not prove membership.
+
+At this rate, even a full queue of `HALF_OPEN_MAX` handshakes gets started before any of them times
+out.
 """
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
 """The rate per second and the burst size for non-members' handshakes from all hosts together. They
 cost about a quarter of a core.
 """
 OPENING_BYTES: Final = 1_200
-"""The size of the padding in a handshake's first message. An attacker must not receive more bytes
-than it sent, so the other side does not send an answer that is longer than what it has received.
-This padding allows an answer with a few certificates.
+"""The size of the padding in a handshake's first message.
+
+An attacker must not receive more bytes than it sent. An answer is therefore never longer than what
+the answering side has received. This padding makes room for an answer with a few certificates.
 """
 JOINS_MAX: Final = 128
 """The maximum number of machines that are being admitted concurrently. A much lower limit applies

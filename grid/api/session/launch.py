@@ -37,8 +37,8 @@ START_S = 60.0
 minute is stuck.
 """
 EXIT_HEADER = 2
-"""The embedded grid's exit status if the script's header of inline metadata is invalid. It has then
-written the reason to stderr.
+"""The embedded grid exits with this status if the script's inline metadata header is invalid. It
+writes the reason to stderr first.
 """
 END_S = 5.0
 """The time that the embedded grid gets to stop its workers after the socket is closed."""

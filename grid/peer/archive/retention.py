@@ -1,9 +1,9 @@
 """Removes ended jobs when they expire, or when together they exceed their share of the disk.
 
-When the share is exceeded, jobs are evicted from the owner (the submitting user) whose jobs take
-the most space. One owner therefore can't push out the results of another owner who uses less space.
-Among the chosen owner's jobs, those whose results were already fetched (downloaded) are evicted
-first, and then the oldest.
+A job's owner is the user who submitted it. When the share is exceeded, we evict jobs of the owner
+who uses the most space. One owner therefore can't push out the results of another owner who uses
+less space. Among the chosen owner's jobs, those whose results were already fetched (downloaded) are
+evicted first, and then the oldest.
 
 A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
 from the store's own eviction) while the job is kept, so only this module can free their space. The
@@ -42,8 +42,8 @@ KEPT_JOBS_MAX: Final = 100_000
 with it the memory that the archive's index takes.
 """
 FRESH_S: Final = 60.0
-"""A job whose results have not been fetched is safe from eviction for this long after the job ends,
-because a command may be downloading them.
+"""A job is safe from eviction for this long after it ends, unless its results were already fetched.
+A command may still be downloading them.
 """
 REMOVALS_MAX: Final = 200
 """One sweep removes at most this many expired jobs, and evicts at most as many. The limit exists

@@ -103,13 +103,13 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
     """Give the home a new key, which makes it a different member. The caller must ensure that no
     peer is running in the home.
 
-    A machine whose disk was copied from another machine needs this, because the original keeps the
-    old identity. If `invited` is true, the old membership is deleted, since the machine is about to
-    join with an invite. Otherwise the old key signs a certificate for the new key, and ControlError
-    is raised if the old key is not allowed to admit members.
+    A machine needs a new key if its disk was copied from another machine, because the original
+    keeps the old identity. If `invited` is true, the old membership is deleted, since the machine
+    is about to join with an invite. Otherwise the old key signs a certificate for the new key.
+    ControlError is raised if the old key is not allowed to admit members.
 
-    The replicas of jobs' logs in this home belong to the old identity, so they are moved to the
-    folder `aside/`, which preserves data that the peer can't use.
+    This home's replicas of job logs belong to the old identity. They are moved to the folder
+    `aside/`, which preserves data that the peer can't use.
     """
     old, fresh = identity_of(home), Identity.generate()
     if not invited and (saved := load(home, old)) is not None:

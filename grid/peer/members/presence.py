@@ -1,12 +1,12 @@
 """Reports to the user when machines come and go, and when jobs start, move or end.
 
-Once a second, the peer compares the machines that it can reach, and the leader of each job, with
-the previous check. Each difference becomes a line of text, which the peer logs and `grid status`
-shows. A machine is reported as *gone* when it is neither connected nor a contact in the DHT. If it
+Once a second, the peer checks which machines it can reach and which machine leads each job. Each
+change since the previous check becomes a line of text, which the peer logs and `grid status` shows.
+A machine is reported as *gone* when it is neither connected nor a contact in the DHT. If it
 announced its departure, it is reported as having *left*.
 
-This module also keeps the names of machines for other messages. Only text for users depends on it,
-and no decision of the peer does.
+This module also keeps the names of machines for other messages. The module affects only what users
+read, and never what the peer decides.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ class Presence:
     def met(self, peer: PeerId, name: str) -> None:
         """Record the name of a machine that has just answered.
 
-        The machine is also marked as reachable, so that the next periodic check reports it as gone
-        even if it was connected only between two checks.
+        The machine is also marked as reachable. It may disconnect before the next periodic check,
+        and the mark lets that check report it as gone.
         """
         self._reached.add(peer)
         if name and (peer in self._names or len(self._names) < NAMES_MAX):

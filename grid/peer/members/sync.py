@@ -1,9 +1,10 @@
 """Keeps the roster the same on all peers, and saves it to this peer's disk.
 
 The roster is the set of signed statements that admit, extend and revoke the grid's members. A peer
-sends the digest (a hash) of its roster when a connection opens, and whenever the roster changes. A
-receiver whose digest differs then pulls the statements that it lacks: it sends the names (hashes)
-of the statements that it has, and gets the missing statements in batches, called pages.
+sends the digest (a hash) of its roster when a connection opens, and whenever the roster changes. If
+the receiver's own digest differs, it pulls the statements that it lacks. To do so, it sends the
+names (hashes) of the statements that it has. The missing statements come back in batches, called
+pages.
 
 A separate trio task pulls from each peer, so a slow or hostile peer can't delay the pulls from
 other peers. A statement that this peer signs is written to disk before other peers are notified of
@@ -160,8 +161,10 @@ class RosterSync:
         self._heard.unpark_all()
 
     async def catch_up(self) -> None:
-        """Pull from the peers with which this peer keeps a permanent connection, in case they have
-        statements that they haven't announced yet.
+        """Pull from this peer's neighbours, which may have statements that they haven't announced
+        yet.
+
+        A neighbour is a peer with which this peer keeps a permanent connection.
         """
         with trio.move_on_after(CATCH_UP_S):
             async with trio.open_nursery() as nursery:

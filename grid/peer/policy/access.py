@@ -259,7 +259,7 @@ class Access:
         return known.spec if known is not None else self.jobs.board.spec(JobId(about.job))
 
     def may_submit(self, peer: PeerId) -> bool:
-        """Return whether this peer or a connected peer has the role to submit jobs."""
+        """Return whether `peer` may submit jobs. A peer that isn't connected gets False."""
         known = self._of(peer)
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 

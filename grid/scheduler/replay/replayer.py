@@ -1,10 +1,11 @@
 """Answers the calls of a restarted script with the results that an earlier leader recorded.
 
 When a job's leader dies, its successor runs the script again from the start. This is a *replay*.
-The scheduler shows the replayer each stage (the tasks of one `map` or one submitted function) and
-each segment (the pickled arguments of consecutive tasks) that the script declares. `matching.py`
-finds them in the *record*, which is the job's log as the earlier leaders left it. The replayer then
-fetches the recorded results, and lets only the tasks without a recorded result run.
+The script declares stages and segments. A *stage* consists of the tasks of one `map` or one
+submitted function. A *segment* holds the pickled arguments of consecutive tasks. The scheduler
+passes both to the replayer. `matching.py` finds them in the *record*, which is the job's log as the
+earlier leaders left it. The replayer then fetches the recorded results, and lets only the tasks
+without a recorded result run.
 
 - A recorded task does not run again as long as its result is available. The result must be in the
   log or in a blob (a stored file) that some peer holds. Every blob that the task stored must still
@@ -12,8 +13,8 @@ fetches the recorded results, and lets only the tasks without a recorded result 
 - Results of unordered stages are delivered in their recorded order. That order is abandoned if the
   script gets stuck because it is waiting for a result that is not next in the order.
 - Other peers (*helpers*) may still be running tasks for the old leader. At the start of a replay,
-  unfinished tasks therefore wait for `GRACE_S`, so that each helper can *claim* its tasks, which
-  means to report that it holds them.
+  unfinished tasks therefore wait `GRACE_S` seconds. In that time each helper can *claim* its tasks
+  by reporting that it holds them.
 - A task is *settled* once it has a result, has failed for good, or is cancelled.
 """
 
@@ -180,7 +181,8 @@ class Replayer:
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues, or None.
 
-        `first` is the number of tasks and the hash of the stage's first segment, if it has one.
+        `first` describes the stage's first segment as (number of tasks, hash). It is None if the
+        stage has no segment.
         """
         short = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
         return self._replay.open(function, name, ordered, parent, options, short)
@@ -206,7 +208,7 @@ class Replayer:
         holds its bytes if they are in memory.
         """
         at, offset = lo, 0
-        # This lists the first task and the position in `table` of each segment that the log lacks.
+        # Each segment that the log lacks is listed here as (first task, position in `table`).
         differing: list[tuple[int, int]] = []
         doubtful: list[_Comparing] = []
         reuses: list[tuple[Reuse, bool]] = []

@@ -1,10 +1,11 @@
 """Tracks the tasks of one job, from their declaration to the delivery of their results.
 
-The dispatcher runs on the job's leader, which is the peer that runs the script. The script, or a
-task that makes calls itself, *declares* tasks by opening a *stage* (the tasks of one `map`, or the
-submitted calls of one function) and sending *pages* of arguments. A page consists of *segments*,
-each of which holds the pickled arguments of consecutive tasks. The dispatcher queues these tasks
-for this machine's workers, and other peers (the *helpers*) take some of them from that queue.
+The dispatcher runs on the job's leader, which is the peer that runs the script. A *stage* consists
+of the tasks of one `map`, or the submitted calls of one function. The script *declares* tasks by
+opening a stage and sending *pages* of arguments. A task that makes calls itself does the same. A
+page consists of *segments*, each of which holds the pickled arguments of consecutive tasks. The
+dispatcher queues these tasks for this machine's workers, and other peers (the *helpers*) take some
+of them from that queue.
 
 - A task is *settled* when it is done, has failed for good, or is cancelled. The `Ledger` ensures
   that this happens only once, so the stage's *owner* (the process that opened it) gets exactly one
@@ -110,9 +111,7 @@ class StageOwner(Protocol):
         """
 
     def relax(self) -> None:
-        """If the process was asked to pause, let it send pages again once enough of its tasks have
-        been settled.
-        """
+        """Let a paused process send pages again, if enough of its tasks have been settled."""
 
     def owes(self, index: int) -> bool:
         """Return True if results of the stage are still waiting for delivery."""
@@ -230,8 +229,8 @@ class Dispatcher:
     def made_by(self, index: int) -> int:
         """Return the number by which the script knows stage `index`, or -1 if the stage is unknown.
 
-        If a task opened the stage, the script doesn't know that stage. The result is then the
-        number of the stage that the script opened and from whose tasks stage `index` descends.
+        If a task opened the stage, the script doesn't know that stage. We then follow the stage's
+        parents until we reach a stage that the script opened, and return its number.
         """
         while index in self.ledger and (parent := self.ledger.stage(index).parent) is not None:
             index = parent[0]
@@ -323,7 +322,7 @@ class Dispatcher:
         self.changed()
 
     def take_back(self, work: TaskRange) -> int:
-        """Queue tasks that a helper has handed back, and return how many of them are unsettled."""
+        """Queue the tasks that a helper has handed back. Return how many of them are unsettled."""
         stage = self.ledger.stage(work.stage)
         if not 0 <= work.lo < work.hi <= stage.declared:
             raise RefusedError(

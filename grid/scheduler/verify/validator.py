@@ -53,7 +53,9 @@ check, so a liar passes seven draws on average. By falsifying whole ranges, it t
 undetected lies for every 2,048 results that it has returned.
 """
 VARYING_MIN: Final = 3
-"""After honest machines have disagreed on this many tasks, the whole stage is assumed to vary."""
+"""Once honest machines have disagreed on this many tasks, we assume that all results of the stage
+vary.
+"""
 
 
 class Conditions(NamedTuple):
@@ -230,8 +232,9 @@ class Validator:
     def _decide(self, stage: int, tasks: list[int], now: Conditions) -> list[Decision]:
         """Advance the ballots of `tasks`, and release the results that have waited long enough.
 
-        A result that leaves the escrow is checked again if its author has lost its trust in the
-        meantime, or if a peer that voted on it has been quarantined.
+        A result may be checked again when it leaves the escrow. That happens if one of its voters
+        has been quarantined. It also happens if the author is no longer trusted, unless a quorum
+        has already agreed on the result.
         """
         decisions, doubtful = self._advance(stage, tasks, now), []
         escrows, liars = self._escrows[stage], self.trust.quarantined

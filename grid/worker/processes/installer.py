@@ -4,9 +4,9 @@ A job lists its packages in a lock, a requirements file with pinned versions and
 `environment.py` uses an `Installer` when this machine has a sandbox.
 
 - A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
-- Wheels come from the package index that this machine is configured to use. uv installs them with
-  the user's settings, but it runs no code from the packages and can write only to the new
-  environment and to uv's cache.
+- Wheels come from the package index that this machine is configured to use. We install them with
+  uv, using the user's settings. During this step uv runs no code from the packages. It can write
+  only to the new environment and to its own cache.
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
   installed in a sandbox that has network access and a separate cache. Such builds happen only if
   the machine's owner allows them.
@@ -34,8 +34,8 @@ from grid.worker.processes.watch import Limits
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
-"""The maximum number of packages without a wheel that one lock can contain. uv reports only one
-such package each time that it fails, so each of them costs one more run of uv.
+"""The limit on how many packages in one lock may lack a wheel. Each failed run of uv reports only
+one such package, so each of them costs an extra run.
 """
 _LINE: Final = re.compile(
     r"([a-z0-9][\w.-]*)(\[[\w.,-]+\])?(==[\w.+!]+| @ https?://[\w.:/%+~=?&#@-]+)"

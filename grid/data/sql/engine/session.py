@@ -45,8 +45,8 @@ SPLIT = {
     # Sort pushdown changes a scan in ways that the serialized plan doesn't fully record.
     "optimizer.enable_sort_pushdown": False,
 }
-"""The settings for a plan that will be cut into stages, which are parts that run in separate tasks.
-Without these settings, such a plan could return wrong rows.
+"""The settings for a plan that will be cut into stages. Stages are the pieces of a plan that run in
+separate tasks. Without these settings, such a plan could return wrong rows.
 """
 FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 """The settings for retrying a query that ran out of memory.
@@ -89,7 +89,7 @@ def open_session(
     chosen = {
         "execution.target_partitions": 1,
         "execution.batch_size": 16384 if pool >= ROOMY_BYTES else 8192,
-        # A sort reserves this memory so that it can merge its batches before it spills them.
+        # A sort reserves this memory for merging its batches before it spills them to disk.
         "execution.sort_spill_reservation_bytes": pool // (3 * max(1, sorts)),
         "execution.perfect_hash_join_small_build_threshold": min(DIRECT_KEYS_MAX, pool >> 10),
         **SETTINGS,

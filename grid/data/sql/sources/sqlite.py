@@ -127,8 +127,8 @@ def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
     # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
     if (widest, affinity) == ("integer", "real") and "," in declared:
         widest, others = "real", ["integer"]
-    # Cast mixed values to one type. Also cast text in a column that isn't declared as text, because
-    # SQLite would treat '10' as a number when comparing it with that column.
+    # Cast mixed values to one type. Text also needs a cast if its column isn't declared as text.
+    # Otherwise SQLite would treat '10' as a number in comparisons with that column.
     value = f"CAST({name} AS {widest})" if others or widest == "text" != affinity else name
     return Column(
         pa.type_for_alias(_CLASSES[widest]), value, value if is_utf8 or widest != "text" else ""
