@@ -24,8 +24,8 @@ from grid.peer.home import ConfigError, Home, parse_duration
 STOP_TIMEOUT_S = 10.0
 """The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 NAMED_MAX = 100
-"""The maximum number of machines that one message names. The output of `--json` lists all of
-them.
+"""The maximum number of machines that are listed in one message. The output of `--json` lists all
+of them.
 """
 
 

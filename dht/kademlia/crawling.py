@@ -42,8 +42,8 @@ ASKED_MAX = 160
 30.
 """
 FALSE_LEADS_MAX = 5
-"""Once this many of the contacts that one peer reported are slow or have failed, the other contacts
-that this peer reported are asked last.
+"""The limit on slow or failed contacts from one peer. Once a peer reaches this limit, the other
+contacts that it reported are asked last.
 """
 PAGES_MAX = 64
 """The maximum number of pages (datagrams of records) that are read from one peer. This is enough to
@@ -191,8 +191,8 @@ class ContactCrawl(Crawl):
 class ValueCrawl(Crawl):
     """A lookup that collects the records under `key` from the `want` contacts nearest to `node`.
 
-    `node` is the key itself or its bitwise complement, near which large grids store a second set of
-    copies (see `dht.core.records.antipode`).
+    `node` is the key itself or its bitwise complement. Large grids store a second set of copies
+    near the complement (see `dht.core.records.antipode`).
     """
 
     def __init__(

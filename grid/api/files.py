@@ -1,12 +1,12 @@
 """`grid.files` and `grid.File`, which let tasks open a job's files on any machine.
 
 A `File` is a `pathlib.Path` that stays valid when it is passed to a task on another machine. Its
-content may be in a blob, which is a file that the grid stores under the hash of its content and
+content may be in a blob. A blob is a file that the grid stores under the hash of its content and
 fetches on demand. There are two classes:
 
 - `File` is one of the job's input files. Small inputs are copied to every machine with the script.
-  The others are blobs, which the job's manifest lists by name, and they are fetched only for the
-  tasks that use them.
+  The other inputs are blobs, and are fetched only for the tasks that use them. The job's manifest
+  lists them by name.
 - `StoredFile` has content but no path of its own. It is the result of `grid.store` or `File.part`,
   or a file in `grid://`, the grid's shared filesystem.
 
@@ -356,8 +356,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     session = attached()
     folder = _script_folder(session)
     submitted = session is not None and bool(session.setup.inputs)
-    # For the standard library, a submitted job uses only the files that were sent with it, because
-    # this machine's own library may differ from that of other machines.
+    # The standard library may differ between machines. A submitted job therefore ignores this
+    # machine's library files, and lists only those that were sent with the job.
     of_library = text == STDLIB or text.startswith(STDLIB + "/")
     found = {} if submitted and of_library else {str(file): file for file in _local(folder, text)}
     if session is not None and submitted:
@@ -384,8 +384,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
 
 
 def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the ids of the machines that hold `blob`. Tasks that read the blob run best on those
-    machines.
+    """Return the ids of the machines that hold `blob`. Tasks that read the blob should preferably
+    run on those machines.
     """
     return _holders.get(blob, ()) if holders == IN_CATALOGUE else holders
 

@@ -34,7 +34,8 @@ A longer one is probably data rather than a group of arguments, so it is treated
 DEPTH_MAX = 3
 """The number of levels of nested lists, tuples and dicts that are searched for large values."""
 KNOWN_BYTES_MAX = 256 << 20
-"""The limit on the total size of the values that `Sharing` remembers and so keeps in memory.
+"""The limit on the total size of the values that `Sharing` remembers. Remembering a value keeps it
+in memory.
 
 `Sharing` remembers both the values that it has stored and those that it found too small to store.
 The limit applies to each of the two groups separately.

@@ -65,9 +65,9 @@ RULES: Final[dict[type, Who]] = {
     # A Commit request carries one of the following operations, and that operation's rule applies.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
-    # A merge adds a catalogue that was started separately to this one. Any member may request a
-    # merge, because a worker's merge cannot destroy files: the files that it removes or replaces
-    # are kept in `lost+found`.
+    # A merge brings a separately started catalogue into this one. Any member may request a merge,
+    # because a worker's merge cannot destroy files. The files that it removes or replaces are kept
+    # in `lost+found`.
     events.Merge: Who.MEMBER,
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,
@@ -116,9 +116,8 @@ class FileAccess:
         """Return the level of trust for a catalogue that `peer` asks to merge into ours.
 
         A peer starts a separate catalogue only after it has been cut off from the leader for
-        ALONE_S. This method runs on the leader. If `peer` is a worker that was in contact with the
-        leader within that time, the worker's catalogue can't be genuine, so the method raises
-        NoAnswer.
+        ALONE_S. This method runs on the leader. A worker's catalogue can't be genuine if the worker
+        was in contact with the leader within that time. The method then raises NoAnswer.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER

@@ -13,9 +13,9 @@ to blobs and lists the peers that hold each blob. The peer that leads the catalo
    *orphans* (copies that the catalogue does not know).
 5. It has peers fetch the new copies.
 
-After a network split, the catalogue may be provisional, which means that it was continued without a
-majority of its replicas. Step 4 is then skipped, because the other side of the split may still need
-the blobs.
+After a network split, the catalogue may have continued without a majority of its replicas. Step 4
+is skipped for such a provisional catalogue, because the other side of the split may still need the
+blobs.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ GONE_S: Final = 10.0
 a mere restart of the peer from causing data to move.
 """
 GARBAGE_S: Final = 20.0
-"""The time for which a blob is kept after its last path was removed or replaced, so that a reader
-that has just looked up the file can still fetch the blob.
+"""The time for which a blob is kept after its last path was removed or replaced. A reader that has
+just looked up the file can therefore still fetch the blob.
 """
 ORPHAN_S: Final = 86_400.0
 """The time for which an orphan is kept. An orphan may just be left over from a writer that crashed.

@@ -18,12 +18,14 @@ from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 PACK_BYTES = 1 << 20
-"""The size up to which small input files are combined into one stored file. A worker that reads a
-small input therefore downloads at most this many bytes of other inputs with it. Each larger input
-is stored by itself.
+"""Small input files are combined into stored files of at most this size. A worker that reads a
+small input therefore downloads at most this many bytes of other inputs with it. An input above this
+size is stored by itself.
 """
 STDLIB = "{stdlib}"
-"""A placeholder at the start of a pattern for the folder of Python's standard library."""
+"""A placeholder for the folder of Python's standard library. It stands at the start of a
+pattern.
+"""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """The file names by which the daemon's own folder is recognised (see `grid.peer.home`). That folder
 holds a secret key, so it is never sent as an input.

@@ -6,15 +6,15 @@ Each job has such a group (`repair.py`), and so does the catalogue of file names
 (`grid.filesystem.group`). A leader calls this module regularly, and each time takes at most one of
 these steps:
 
-1. Remove a member that is lost. The caller decides which member is lost, because a job's group and
-   the catalogue's group have different timeouts and different ways to detect that a peer has gone.
+1. Remove a member that is lost. The caller decides which member is lost. That is because job groups
+   and the catalogue's group differ in their timeouts and in how they detect a lost peer.
 2. Otherwise, promote a learner that has caught up with the log.
 3. Otherwise, if the group is too small and has no learner, add a peer as a learner. The caller
    finds that peer and asks it to join.
 
-A new member starts as a learner because a voter with an empty log could raise the number of voters
-needed for a majority, while being unable to acknowledge new entries until it has caught up. This
-module does no I/O.
+A new member starts as a learner because its log is empty. It can't acknowledge new entries until it
+has caught up. If it were a voter, it could nevertheless raise the number of voters needed for a
+majority. This module does no I/O.
 """
 
 from __future__ import annotations

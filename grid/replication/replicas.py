@@ -2,18 +2,18 @@
 
 Each job has a log of its tasks, results and output. Several peers (machines) each hold a copy,
 called a replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager
-creates the group of a job that is submitted here, creates a replica when another peer asks for
-one, reloads replicas after a restart, and routes messages to them.
+creates a group when a job is submitted here, and a replica when another peer asks for one. It also
+reloads replicas after a restart, and routes messages to them.
 
 - A replica is written to disk before this peer acknowledges it, so that it is found again after a
   restart. Its files are called its journal.
 - A job can have several histories, called branches, after its group has lost its majority. At most
   one of them continues on this peer (see `branch_choice.py`).
 - A replica that has been removed never resumes. The peer can only rejoin with an empty replica and
-  a new incarnation, which is the random number that identifies a replica within its group.
+  a new incarnation. An incarnation is the random number that identifies a replica within its group.
 - A removed replica's files are deleted, unless they are unreadable (see `aside.py`).
-- The sender of a request is identified by its authenticated connection. While a group works, its
-  replicas obey a request to stop only from the peers that `BranchChoice.may_end` allows.
+- The sender of a request is identified by its authenticated connection. `BranchChoice.may_end`
+  decides which peers are allowed to stop a replica.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ FOUND_S: Final = 6.0
 """The time limit for a majority to store the first records of a new group. After two failed
 attempts, this peer founds the group with itself as the only member.
 
-The limit must not exceed `survey.RECOVERY_S`, the time after which members without a leader may
-start a branch. Otherwise a member could start a branch of a group that is about to be abandoned.
+The limit must not exceed `survey.RECOVERY_S`. After that time without a leader, members may start a
+branch. With a longer limit, a member could start a branch of a group that is about to be abandoned.
 """
 REPLICAS_HELD_MAX: Final = 512
 """The maximum number of replicas on one peer, since each takes open files and some memory."""

@@ -2,7 +2,8 @@
 
 The kernel reports every change, whether it is made by Python, a C library or a subprocess. Checking
 for pending events takes half a microsecond, so a worker can afford to check between tasks. The same
-watcher also covers the sandbox's /tmp and home folder, whose changes `private.py` collects.
+watcher also covers the sandbox's /tmp and home folder. `private.py` collects the changes in those
+two folders.
 
 If inotify is unavailable or runs out of watches, the watcher always reports that anything may have
 changed. Its callers then scan the whole folder, which is slower but still correct.

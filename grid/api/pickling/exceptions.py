@@ -11,7 +11,7 @@ with the exception's attributes and notes.
 - An attribute that can't be pickled, or is too large, is replaced with a `LeftBehind` object that
   has the same `repr`.
 
-The last two sections of the file raise such exceptions in the script and control how they are
+The last two sections of the file raise a task's exceptions in the script and control how they are
 printed.
 """
 
@@ -74,8 +74,8 @@ class _Limit(threading.local):
 
 
 limit = _Limit()
-"""The current thread's limit. Checking each argument and attribute is slow, so callers set a limit
-only after an attempt to pickle the exception without a limit has failed.
+"""The current thread's limit. Checking each argument and attribute is slow. Callers therefore first
+try to pickle the exception without a limit, and set one only if that fails.
 """
 
 

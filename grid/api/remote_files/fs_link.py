@@ -2,9 +2,9 @@
 
 The peer is the grid's daemon, and `fs.py` builds the requests. There are two routes:
 
-- A script or task that the peer runs uses the socket that it already has to the peer.
+- If the peer runs the script or task, that process already has a socket to the peer and uses it.
 - Any other process, such as a command or a plain `python job.py`, connects to the peer's control
-  socket. It may do so because it runs with the user's own rights.
+  socket. That is allowed because the process runs with the user's own rights.
 
 File contents are not sent over either socket. They are passed as files in a folder that both
 processes can access.

@@ -42,8 +42,8 @@ class Aspect(Protocol):
 ASPECTS: list[Aspect] = [folder.ASPECT, process.PROCESS, definitions.DEFINITIONS, modules.MODULES]
 """All aspects, in the order in which a worker applies them."""
 FOR_CLOSED = (process.PROCESS,)
-"""The aspects that can affect even a closed function, which is a function that neither looks up
-names at run time nor opens files (see `grid.api.analysis.purity.is_closed`).
+"""The aspects that can affect even a closed function. A closed function neither looks up names at
+run time nor opens files (see `grid.api.analysis.purity.is_closed`).
 """
 
 
@@ -78,9 +78,9 @@ def identify(data: bytes, states: States) -> bytes:
     b"", which tells the grid's daemon to hash `data` itself.
 
     The states include the script's globals, which may hold values that differ between runs, such as
-    a start time. For the globals that the function doesn't use, the hash therefore covers only code
-    and no data. A function that looks up names at run time could use any global, so its hash covers
-    all of them in full.
+    a start time. If the function doesn't use a global, the hash therefore includes that global's
+    code but not its data. A function that looks up names at run time could use any global, so its
+    hash covers all of them in full.
     """
     if not states:
         return b""

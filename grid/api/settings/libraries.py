@@ -143,8 +143,8 @@ LIBRARIES: dict[str, Setting] = {
     ),
 }
 PRIVATE_SETTERS: Final = {"matplotlib": "matplotlib's options", "pandas": "pandas' options"}
-"""The libraries whose changes we detect by patching private functions, each with its key in
-`LIBRARIES`.
+"""Maps a library's name to its key in `LIBRARIES`, if we detect changes to its options by patching
+private functions.
 
 Another version of the library may lack those functions, and a change would then go unnoticed. These
 settings are therefore also read whenever a function is sent to the workers.

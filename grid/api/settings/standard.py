@@ -53,11 +53,9 @@ class Setting(NamedTuple):
     that a call to them marks the setting as changed.
     """
     pack: Pack = _unchanged
-    """Converts the value in the calling process, and that process's baseline, to the form that is
-    sent to workers.
-    """
+    """Takes the calling process's value and baseline. Returns the form that is sent to workers."""
     unpack: Pack = _unchanged
-    """Converts the form that was sent and the worker's baseline to the value to apply."""
+    """Takes the form that was sent, and the worker's baseline. Returns the value to apply."""
     inherited: bool = False
     """True if a child process gets the setting from its parent automatically."""
     contextual: bool = False
@@ -144,9 +142,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
     """Return the variables that differ from `base`, with None for those that were removed.
 
     The value of a per-machine variable is split wherever its baseline occurs, and the worker joins
-    the pieces with its own baseline. Each piece is a list of parts. A part that is a path in the
-    script's folder or the working folder is made portable, so that it refers to the worker's copy
-    of that folder.
+    the pieces with its own baseline. Each piece is split again at `os.pathsep`, into a list of
+    parts. A part may be a path in the script's folder or the working folder. Such a path is made
+    portable, so that it refers to the worker's copy of that folder.
     """
     packed: dict[str, Any] = {}
     for key in sorted({**base, **value}):
@@ -267,7 +265,7 @@ def _apply_filters(value: list[Any]) -> None:
 
 
 def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
-    """Wrap each warning filter whose category has to be imported, so that it gets its own pickle.
+    """Give a warning filter its own pickle if the filter's category has to be imported.
 
     A worker can then skip a filter that it can't load, and still apply the others.
     """
@@ -277,7 +275,9 @@ def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
 
 
 class _PickledSeparately:
-    """A wrapper that unpickles as bytes, which are the pickle of the wrapped value."""
+    """A wrapper that turns into bytes when it is unpickled. Those bytes are the pickle of the
+    wrapped value.
+    """
 
     def __init__(self, value: Any) -> None:
         self._value = value

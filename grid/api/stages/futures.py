@@ -1,9 +1,8 @@
 """`OrderedFuture`, the base class of the futures that `grid.submit` returns.
 
-To settle a future means to mark it as done and to wake the threads that wait for it. That is
-usually done by the thread that reads the results from the grid, which must never run the user's
-code (see `grid.api.channel.reading`). These futures therefore differ from the standard ones in two
-ways:
+To settle a future means to mark it as done and to wake the threads that wait for it. The thread
+that reads results from the grid usually does that. This thread must never run the user's code (see
+`grid.api.channel.reading`). These futures therefore differ from the standard ones in two ways:
 
 - The result stays pickled until the first thread asks for it.
 - Settling doesn't run the callbacks. `run_callbacks` is a separate step.

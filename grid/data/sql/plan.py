@@ -2,9 +2,9 @@
 
 A physical plan is a tree of operators such as scans, filters and joins. Each operator produces its
 rows in one or more partitions, which DataFusion would compute in threads. We compute them in
-separate tasks instead. The plan is cut into stages, which are parts whose tasks run independently
-and pass their output to later stages in files. The planner decodes the plan from protobuf, and each
-task encodes its part of the plan again. This module does no I/O.
+separate tasks instead. The plan is cut into stages. A stage's tasks run independently, and write
+their output to files for later stages. The planner decodes the plan from protobuf, and each task
+encodes its part of the plan again. This module does no I/O.
 
 The field numbers come from `datafusion.proto`. If a plan has an operator that `Kind` doesn't list,
 the whole query runs in one task. The code assumes that a listed operator computes its partition i
@@ -271,7 +271,8 @@ def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -
 
 
 def decode(data: bytes, plan: Any, source_of: Callable[[str], Any]) -> Node:
-    """Convert DataFusion's `ExecutionPlan` `plan`, whose serialized form is `data`, to a tree.
+    """Convert `plan`, a DataFusion `ExecutionPlan`, to a tree. `data` is the serialized form of
+    `plan`.
 
     `source_of` turns the path of a scanned file into its `Split.source`. Raises Unsplittable if the
     plan has an operator that we can't distribute.

@@ -32,7 +32,7 @@ PARTITION_BYTES = 1 << 30
 """The maximum amount of table data in one partition. A partition is the share of a stage that one
 task processes.
 
-The data is measured as the size that all of the table's columns take in memory. With partitions
+The amount is the in-memory size of the data, counting all of the table's columns. With partitions
 this small, losing a task wastes only seconds of work.
 """
 SPLIT_BYTES_MIN = 1 << 20
@@ -45,9 +45,13 @@ A shuffle between n partitions has n² pieces, and the script holds a reference 
 FRUGAL_FACTOR = 4
 """The factor by which the number of partitions grows when a query is retried for lack of memory."""
 BROADCAST_BYTES_MAX = 32 << 20
-"""The estimated size up to which the smaller side of a join is sent whole to every task."""
+"""If the estimated size of a join's smaller side is at most this, every task gets that whole
+side.
+"""
 ROW_BYTES = 32
-"""The assumed size of a row, for inputs of which DataFusion estimates only the number of rows."""
+"""The assumed size of a row. It is used if DataFusion estimates an input's number of rows but not
+its size.
+"""
 _DERIVED = re.compile(
     r"file_groups=\{.*?\]\}"
     r"|, (ordering_mode=\w+(\(.*?\))?|input_partitions=\d+|sort_prefix=\[.*\])"

@@ -5,7 +5,7 @@ is therefore cut wherever rows move between partitions. The part below a cut bec
 tasks write their rows to files. The part above the cut gets a scan of those files instead.
 
 For example, a `GROUP BY` has two stages. The first scans the table, aggregates partially and
-shuffles, which means that it distributes rows by the hash of their key. Each task of the second
+shuffles. To shuffle means to distribute rows by the hash of their key. Each task of the second
 stage finishes the groups of some hash partitions.
 
 The cuts follow these rules:
@@ -151,7 +151,7 @@ class Cutter:
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)
-        # Rows of the large side without a match have no effect, so drop them before the shuffle.
+        # Unmatched rows of the large side have no effect, so drop them before the shuffle.
         if join.join_type != plan.FULL:
             semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys)
             semi += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)

@@ -13,8 +13,8 @@ forwards the claim. The voters that this peer knew before the claim serve as *wi
 - Otherwise this peer consults its own replica, and asks the voters that have not signed. A voter
   *objects* if its group has had a leader without interruption, and that leader is not the claimant.
   A voter that doesn't answer is presumed dead.
-- If this peer's own replica objects, the claim is rejected. Objections from others reject it unless
-  they are outnumbered by the known voters that have signed.
+- If this peer's own replica objects, the claim is rejected. If other voters object, the claim is
+  accepted only if the witnesses that signed outnumber them.
 
 For example, a job has the voters A, B and C, and C announces itself with only its own signature. If
 B answers that A is still leading, the claim is dropped. If neither A nor B answers, it is accepted.
@@ -38,15 +38,15 @@ from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Announcement, Survey, Surveyed
 
 PENDING_CLAIMS_MAX: Final = 64
-"""The maximum number of claims from one connected peer that are checked at the same time. Further
+"""The maximum number of claims that are checked at the same time, for each connected peer. Further
 claims are dropped, which is safe because leaders repeat their announcements.
 """
 ROUNDS_MAX: Final = 3
 """The maximum number of times that the witnesses are asked about one claim.
 
-A witness may object only because it has not heard of an election yet. This peer can't wait for the
-claimant to repeat the claim, because a claim that also announces the job's end is sent only once.
-This peer therefore asks the witnesses again.
+A witness might object merely because it has not heard of an election yet. This peer can't wait for
+the claimant to repeat the claim, because a claim that also announces the job's end is sent only
+once. This peer therefore asks the witnesses again.
 """
 AGAIN_S: Final = 1.0
 """The pause between two rounds of asking the witnesses."""

@@ -131,9 +131,9 @@ class Placement:
     def take(self, thief: PeerId, steal: Steal) -> tuple[list[TaskRange], float]:
         """Take tasks from the queue for the peer `thief`, which has asked for work.
 
-        The peer gets only enough tasks to stay busy until its next request. Returns the tasks, and
-        the number of seconds for which `thief` should not hand them to other peers. That number
-        estimates how long it would take to move a task's input from `thief` to another peer.
+        The peer gets only enough tasks to stay busy until its next request. Returns the tasks and a
+        number of seconds. For that long, `thief` should not hand the tasks to other peers. The
+        number estimates how long it would take to move a task's input from `thief` to another peer.
         """
         queue = self._runner.queue
         works: list[TaskRange] = []
@@ -197,8 +197,8 @@ class Placement:
             self._release(stage)
 
     async def run(self) -> None:
-        """Offer the queued tasks again whenever a delay that `locality.py` imposed on an idle peer
-        has passed. Runs until cancelled.
+        """Offer the queued tasks again when an idle peer has waited long enough. `locality.py` sets
+        the length of that wait. Runs until cancelled.
         """
         while True:
             with trio.CancelScope(deadline=self.locality.retry_s) as self._timer:

@@ -1,10 +1,10 @@
 """Stores the files that a job has created or changed, so that its user can download them.
 
 The script runs in a private copy of the job's folders. When the script has ended, the peer that ran
-it calls `keep_output`, which turns the new and changed files into durable blobs (files named by
-their hash). Small files are packed together, so that a million files need only about five hundred
-synchronous disk writes. The job's outcome, which is the record of how the job ended, lists the
-files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
+it calls `keep_output`. That function turns the new and changed files into durable blobs (files
+named by their hash). Small files are packed together, so that a million files need only about five
+hundred synchronous disk writes. The job's outcome, which is the record of how the job ended, lists
+the files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
 can't be stored, the job's error says how many and why.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
@@ -48,8 +48,8 @@ PACKED_BYTES_MAX = 1 << 20
 """A file that is larger than this gets a blob of its own."""
 PACKED_FILES_MAX = 2_000
 NAMED_FILES_MAX: Final = 10_000
-"""An outcome lists up to this many files directly. A longer list is stored in blobs, and only peers
-that support the protocol feature `listing` can download the files on such a list.
+"""An outcome lists up to this many files directly. A longer list is stored in blobs. A peer can
+download the files on such a list only if it supports the protocol feature `listing`.
 """
 REST_OF_OUTCOME_BYTES: Final = 16 << 10
 """The space that is reserved for an outcome's fields other than its list of files. The whole

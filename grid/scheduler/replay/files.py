@@ -59,8 +59,8 @@ class RecordedFiles:
         self._data = data
         self._bytes = sum(map(_size, job_state.answers))
         self._changed: set[str] = set()
-        """The paths whose recorded answers are obsolete, because this run has made a change to them
-        that is not in the record.
+        """The paths that this run has changed in a way that is not in the record. Their recorded
+        answers are obsolete.
         """
         self._recorded: dict[tuple[int, bytes], deque[FilesAnswered]] = {}
         for event in job_state.answers:
@@ -121,9 +121,9 @@ class RecordedFiles:
             digest = blake3(repr((paths, request.overwrite)).encode())
             staged = [name for _, name in request.files]
             # Scripts take a lock by writing a file that must not exist yet. Such a file may contain
-            # the machine's name, which differs on a new leader. The contents of such a file are
-            # therefore left out of the hash that identifies the request, so that the request still
-            # matches its record.
+            # the machine's name, which differs on a new leader. The hash that identifies the
+            # request therefore leaves out the file's contents. That way, the request still matches
+            # its record.
             for path in staged if request.overwrite else ():
                 with exchange.open(path) as file:
                     await trio.to_thread.run_sync(

@@ -30,9 +30,9 @@ class Trust(msgspec.Struct, array_like=True):
     be trusted again.
     """
     watched: dict[int, list[PeerId]] = {}
-    """For each stage (the tasks of one `map` or one submitted function), the peers whose results
-    have differed from other peers' results for a reason that does not suggest cheating. All further
-    results of these peers in that stage are checked.
+    """For each stage, the peers whose further results in that stage are all checked. A stage is the
+    tasks of one `map` or one submitted function. A peer is listed once its result differs from
+    other peers' results for a reason that does not suggest cheating.
     """
     quarantined: list[PeerId] = []
     """The peers that were caught lying. They get no more tasks, and their results don't count."""

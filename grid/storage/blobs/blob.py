@@ -40,7 +40,7 @@ it sends them (see `checked.py`).
 HASH_LIST_CHUNKS_MAX = 8192
 """The largest number of chunk hashes that one read request returns. They take 256 KiB."""
 PARALLEL_HASH_BYTES_MIN = 1 << 20
-"""The size from which data is hashed by several threads. For less data, waking the threads takes
+"""Data of at least this size is hashed by several threads. For less data, waking the threads takes
 longer than the hashing.
 """
 

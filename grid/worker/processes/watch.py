@@ -7,8 +7,8 @@ polls the processes' use of resources, and kills them all if they exceed a limit
   cooperation.
 - A job can exceed a limit until the next measurement, unless the kernel enforces that limit too
   (see `sandbox/kernel.py`).
-- Some measurements are expensive. They run only occasionally, or when the machine's free memory or
-  disk space has dropped enough that the job could be over its limit.
+- Some measurements are expensive. They normally run only occasionally. They also run if the
+  machine's free memory or disk space drops so far that the job could be over its limit.
 - A job can hold memory that no measurement finds. If the machine runs out of memory, sandboxes are
   therefore killed even if they seem to be within their limits. Their jobs may start new sandboxes.
 """
@@ -39,8 +39,9 @@ T = TypeVar("T")
 POLL_S: Final = 0.25
 """The shortest interval between measurements."""
 POLL_S_MAX: Final = 1.0
-"""The longest interval between routine measurements. Each pause is 200 times the processor time of
-the last measurement, which keeps the cost low, but it stays between `POLL_S` and this value.
+"""The longest interval between routine measurements. To keep the cost low, each pause is 200 times
+the processor time of the last measurement. The pause is then clamped between `POLL_S` and this
+value.
 """
 RECOUNT_S: Final = 10.0
 """The longest interval between expensive measurements of a job's memory."""
@@ -77,7 +78,9 @@ killed. By then, killing single workers has evidently not helped.
 OVERHEAD_BYTES: Final = 256 << 20
 """The memory that a job gets on top of the configured limit, for its fork server and its script."""
 PEER_BYTES: Final = 512 << 20
-"""A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
+"""A job is allowed to make the daemon's own memory grow by this much, plus half of the job's memory
+limit.
+"""
 GROWTH_PER_BYTE_MAX: Final = 500
 """The maximum number of bytes by which the daemon's memory can grow for each byte that a job sends.
 In the worst case, two bytes of a message declare a block of task arguments, and the daemon needs
@@ -144,7 +147,7 @@ def take_limits(limits: Limits) -> Limits:
 
 
 class Watched(Protocol):
-    """The processes of one job, which are in one sandbox or two."""
+    """The processes of one job, which run in one or two sandboxes."""
 
     @property
     def pids(self) -> Sequence[int]:
@@ -463,8 +466,8 @@ class Watch:
         """Raise LimitError if the job's messages make the daemon's own memory grow too much.
 
         The job is charged with the daemon's growth, up to the amount that its recent messages could
-        explain. This one check limits every table that a job can fill in the daemon, such as its
-        functions, its arguments, and replies that it never reads.
+        explain. This one check limits every table that a job can fill in the daemon. Those tables
+        hold, for example, the job's functions, its arguments and its unread replies.
         """
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
         allowed = PEER_BYTES + self._memory_max // 2
