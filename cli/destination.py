@@ -35,8 +35,8 @@ STARTUP_NAMES = re.compile(
     r"|site-packages|__pycache__|(site|user)customize\.py|uv\.toml",
     re.IGNORECASE,
 )
-"""Matches the names of startup files and of folders that contain them. Directly in the user's home
-folder, `bin` and all hidden names count too.
+"""Matches the names of startup files and of folders that contain them. `bin` and all hidden names
+count too, if they lie directly in the user's home folder.
 """
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
 """Entries that identify a folder as a Python environment or as the data folder of the grid's
@@ -155,17 +155,17 @@ class Destination:
         return self._is_startup_folder(folder, base)
 
     def _link(self, path: str, bodies: Iterable[bytes]) -> bool:
-        # The target is normalized to remove any ".." in its middle. Otherwise a link created later
-        # could make a target such as "a/../b" lead somewhere else, after it was checked.
+        # The target is normalized to remove any ".." in its middle. Otherwise a target such as
+        # "a/../b" could pass the check, and lead somewhere else once "a" becomes a link.
         link_text = os.path.normpath(
             os.fsdecode(b"".join(body[:LINK_BYTES_MAX] for body in bodies))
         )
         folder = os.path.dirname(path)
         target = os.path.realpath(os.path.join(folder, link_text))
         # The target must lie within the bounds that a file with the target's name would have. The
-        # link's own bounds may be too wide: a job may be allowed to write one particular path
-        # outside the destination, such as `../out`, and a link at that path must not give access to
-        # the files next to it.
+        # link's own bounds may be too wide. For example, a job may have permission to write one
+        # path outside the destination, such as `../out`. A link at that path must not give access
+        # to the neighbouring files.
         bounds = self._bounds(os.path.relpath(target, self._real(self._into)))
         if not lies_within(target, self._real(bounds)) or self.is_run_automatically(target, folder):
             return False
@@ -197,8 +197,8 @@ class Destination:
         """Give `temporary` the group, ACL and mode of the file at `path`, which it will replace.
 
         This imitates overwriting the file in place. If the script chose a `mode` other than the
-        default (0o666), `mode` is used instead of the old file's mode. In that case, a permission
-        bit that the umask forbids is removed from `mode` unless the old file had that bit.
+        default (0o666), `mode` is used instead of the old file's mode. The umask then applies to
+        `mode`, but it removes no bit that the old file had.
         """
         old = os.stat(path)
         with contextlib.suppress(OSError):  # The user may not be in that group.

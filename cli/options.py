@@ -35,8 +35,8 @@ Json = Annotated[
 Overwrite = Annotated[
     bool, typer.Option("--overwrite", help="Replace existing files. This is the default.")
 ]
-"""A flag that has no effect. It is accepted because programs written for the first release pass it.
-It does not disable the safety checks in `cli.destination`.
+"""A flag that has no effect. Programs written for the first release still pass this flag, so it is
+accepted. It does not disable the safety checks in `cli.destination`.
 """
 Debug = Annotated[
     bool,

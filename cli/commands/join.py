@@ -43,8 +43,8 @@ connections to other peers, and for several descriptors for each child process.
 """
 YOUNG_OBJECTS_MAX = 7_000
 """The garbage collector runs after this many new objects, ten times Python's default. A job's
-records live as long as the job, so frequent collections find nothing in them and only stall the
-peer.
+records live as long as the job. Frequent collections would therefore free none of them, and would
+only stall the peer.
 """
 POLL_INTERVAL_S = 1.0
 LOG_BYTES_MAX = 8 << 20
@@ -405,7 +405,7 @@ def _announce(ready: Mapping[str, Any], how: str = "") -> None:
 class Report:
     """Prints the events of a running peer. An instance is the callback for those events.
 
-    The command with which another machine can join goes to stdout. Log entries go to stderr with a
+    The join command for the next machine is printed to stdout. Log entries go to stderr with a
     timestamp. If `live` is true, an overview of the grid stays on the screen below the log entries.
     """
 
@@ -487,8 +487,8 @@ def _serve(home: Home, options: JoinOptions, *, invites: bool) -> None:
 
     def on_event(event: Mapping[str, Any]) -> None:
         if event.get("event") == "ready" and not options.throwaway:
-            # The options are saved for the next start only once the peer is ready, so that options
-            # which don't work are never saved.
+            # Save the options for the next start only when the peer is ready. That way, options
+            # that make the start fail are never saved.
             home.settle(options)
         if not invites:
             event = {key: value for key, value in event.items() if key != "invite"}
@@ -557,7 +557,8 @@ async def _stop_on_signal(scope: trio.CancelScope) -> None:
 async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
     """Cancel `scope` when stdin is closed.
 
-    A temporary peer of `grid submit --local` uses this to stop when that command exits.
+    `grid submit --local` starts a temporary peer. This function stops that peer when the command
+    exits.
     """
     import os
 

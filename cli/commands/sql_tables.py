@@ -37,7 +37,8 @@ LIBPQ_VARIABLES = {
     "PGPASSFILE": "passfile",
 }
 """Maps PostgreSQL's environment variables to URL options. Tasks don't inherit the shell's
-variables, so their values are copied into a table's URL unless the URL already sets them.
+variables, so the values are copied into a table's URL. An option that the URL already sets is left
+alone.
 """
 
 

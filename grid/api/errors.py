@@ -98,7 +98,7 @@ _warned_about: set[str] = set()
 
 
 def warn(text: str, about: str = "") -> None:
-    """Issue a warning that is attributed to the line of the user's code that called the grid.
+    """Issue a warning, and attribute it to the line where the user's code called the grid.
 
     If `about` is given, only the first warning with that key is issued in this process.
     """

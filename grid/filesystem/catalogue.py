@@ -25,8 +25,8 @@ merged catalogue contains only b.
 
 A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
 incoming file goes to `lost+found`. A peer with only the worker role is less trusted and could
-invent a history. When such a peer's catalogue is merged in, files that the merge would remove or
-replace are therefore moved to `lost+found` too.
+invent a history. A merge of such a peer's catalogue is therefore not allowed to destroy files. Any
+file that would be removed or replaced goes to `lost+found` too.
 """
 
 from __future__ import annotations
@@ -75,8 +75,8 @@ to any more.
 HOLDERS_MAX: Final = 8
 """The maximum number of holders (peers with a copy) recorded per blob, reachable or not."""
 OUTCOMES_MAX: Final = 8_192
-"""The number of recent events whose outcomes are remembered, so that an event is applied only once
-even if its sender retries. This relies on fewer than `OUTCOMES_MAX` events being committed between
+"""The number of recent events whose outcomes are remembered. A remembered event is not applied
+again if its sender retries. This relies on fewer than `OUTCOMES_MAX` events being committed between
 the first attempt and the retry.
 """
 HISTORY_BYTES: Final = 10
@@ -306,8 +306,8 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """Collect one piece of another history's catalogue, and merge that catalogue when it is
         complete.
 
-        Only one catalogue is collected at a time. The first piece of a different catalogue replaces
-        the unfinished one, whose sender must start again.
+        Only one catalogue is collected at a time. If the first piece of a different catalogue
+        arrives, the unfinished catalogue is dropped. Its sender must start again.
         """
         if self.merging is None or (piece.offset == 0 and self.merging[0] != piece.digest):
             self.merging = piece.digest, bytearray()
@@ -407,8 +407,8 @@ def covers(clock: Clock, dots: Iterable[Dot]) -> bool:
 def _claims_future_entries(clock: Clock, dot: Dot) -> bool:
     """Return whether `clock` claims to have seen entries of our history that come after `dot`.
 
-    Such entries do not exist yet. If we accepted the clock, later merges would treat the files that
-    those entries write as removed.
+    Such entries do not exist yet. Once they do, they may write files. If we accepted the clock,
+    later merges would treat those files as removed.
     """
     ours = (
         (len(term), term, index)
@@ -424,5 +424,5 @@ def _parents(path: str) -> Iterator[str]:
 
 
 def _cost(path: str) -> int:
-    """Return the estimated size in a snapshot of the records for a file at `path`."""
+    """Estimate how many bytes the file at `path` adds to the catalogue's snapshot."""
     return FILE_BYTES + len(path.encode()) + SIGNATURE_BYTES_MAX * is_view(path)

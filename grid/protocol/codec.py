@@ -32,8 +32,8 @@ encode: Final = msgpack.Encoder("sorted").encode
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:
     """Return the value of `type_` that `data` encodes. Raises `CodecError` if `data` is invalid.
 
-    A signed value cannot be converted to a new layout, because that would break its signature. A
-    type that an older release signed in another layout therefore defines the class method
+    A signed value cannot be converted to a new layout, because that would break its signature. An
+    older release may have signed a type in another layout. Such a type defines the class method
     `from_earlier_layout(data)`, which is called when normal decoding fails. The method returns None
     if `data` is not in the older layout either.
     """

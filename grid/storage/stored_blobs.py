@@ -30,8 +30,8 @@ task beyond the limit gets no such record. A peer that takes over the job theref
 task's data as lost, and runs the task again.
 """
 FREED_MAX: Final = 1 << 14
-"""The number of freed blobs that are remembered. A blob that was freed long ago can be forgotten,
-because only a task that was already running when the blob was freed can still ask for it.
+"""The number of freed blobs that are remembered. A task can ask for a freed blob only if the task
+started before the blob was freed. Blobs that were freed long ago can therefore be forgotten.
 """
 
 
@@ -65,7 +65,7 @@ class StoredBlobs:
     def trim(self, needed: Container[bytes]) -> None:
         """Forget the blobs that are not in `needed`.
 
-        Those blobs were deleted after a checkpoint, in which the script saves its state and so
+        Those blobs were deleted after a checkpoint. A checkpoint saves the script's state, which
         makes earlier results obsolete.
         """
         self._counts = {blob: count for blob, count in self._counts.items() if blob in needed}

@@ -67,8 +67,8 @@ from grid.transport.twins import Twins
 log = logging.getLogger(__name__)
 
 JOINER_ADDRESSES_MAX: Final = 16
-"""The maximum number of addresses of members that a joining machine is given. It finds the rest in
-the DHT.
+"""A joining machine is given the addresses of at most this many members. It finds the other members
+in the DHT.
 """
 
 
@@ -224,7 +224,9 @@ class Mesh:
         return [peer for peer, link in links.items() if link.kept() or link.kept_there]
 
     def incompatible(self) -> dict[PeerId, int]:
-        """Return the protocol version of each peer whose last dial failed on a version mismatch."""
+        """Return the protocol version of each incompatible peer. A peer is incompatible if our last
+        dial to it failed because the versions differ.
+        """
         return {
             remote.id: remote.protocol
             for remote in self._remotes.values()

@@ -192,9 +192,13 @@ async def open_workspace(
     `leads` is True if the job's script runs here too. The script may open any input file, so all
     inputs are then downloaded to their paths first. `key` decrypts the job's secret variables.
 
-    Raises RefusedError if this peer refuses the job, EnvironmentFailed if its packages can't be
-    installed, WorkerStartError if its processes can't start, PeerError if a file can't be
-    downloaded, and OSError if the disk fails.
+    Raises:
+
+    - RefusedError if this peer refuses the job.
+    - EnvironmentFailed if the job's packages can't be installed.
+    - WorkerStartError if the job's processes can't start.
+    - PeerError if a file can't be downloaded.
+    - OSError if the disk fails.
     """
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
@@ -215,10 +219,10 @@ async def open_workspace(
         loans = data.loans = (
             None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
         )
-        # The sandbox does not show a folder that is or contains a place for private data, such as
-        # the user's home folder, unless the machine's owner has shared it. If the caller imports
-        # modules from such a folder, the workers use the copies in the job's code archive instead,
-        # as they do on other machines.
+        # The sandbox hides places for private data, such as the user's home folder. A folder that
+        # is or contains such a place is visible only if the machine's owner has shared it. The
+        # caller may import modules from such a folder. The workers then use the copies in the job's
+        # code archive, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
@@ -309,8 +313,8 @@ async def open_workspace(
 async def _give_up(error: Exception) -> None:
     """Raise `error` to close the workspace.
 
-    A short delay comes first, so that the job's leader can still receive the reports that explain
-    why the job's tasks were killed.
+    A short delay comes first. It lets the job's leader receive the reports of why the tasks were
+    killed.
     """
     await trio.sleep(HEARTBEAT_S)
     raise error

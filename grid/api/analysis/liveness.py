@@ -4,22 +4,21 @@ A task runs in another process, so its changes to the script's data are lost. `l
 reports that as an error only if the script reads the data afterwards. This module looks for such
 reads in the script's process, while the script is inside a call such as `grid.map`.
 
-It walks the stack to find the current position in each of the user's active functions, and parses
-their source. A read counts if it comes after that position, or if it is inside a loop that contains
-the position. If such a read names another function, all reads in that function count too. In this
-example, `seen` is read later but `cache` is not:
+The module walks the stack to find the current position in each of the user's active functions. It
+then parses their source. A read counts if it comes after that position, or if it is inside a loop
+that contains the position. If such a read names another function, all reads in that function count
+too. In this example, `seen` is read later but `cache` is not:
 
     print(len(cache))
     results = list(grid.map(work, items))
     print(seen)
 
 The analysis compares only names, and when in doubt it assumes that a name is read. It does not
-distinguish variables that share a name. The one exception is that reads of a function's local
-variable `x` are listed as `x@`, so that they don't count as reads of a global variable called
-`x`.
+distinguish variables that share a name. There is one exception. A read of a function's local
+variable `x` is listed as `x@`, so it doesn't count as a read of a global `x`.
 
-It also records how each name is read, because that limits which changes the script could notice.
-For example, `len(rows)` does not reveal a change inside one row.
+The analysis also records how each name is read, because that limits which changes the script could
+notice. For example, `len(rows)` does not reveal a change inside one row.
 """
 
 from __future__ import annotations
@@ -92,8 +91,8 @@ class Later(NamedTuple):
 
 
 def read_later(tasks: set[tuple[str, int, str]]) -> Later:
-    """Return what the user's active functions, and the functions that they may call, can read after
-    the current call.
+    """Return the reads that may follow the current call. This covers the user's active functions,
+    and any functions that they may call.
 
     `tasks` identifies the functions that run in workers, each by its file, first line and name.
     Their reads are ignored.
@@ -195,9 +194,7 @@ class _Scope:
         self.reads: list[tuple[str, str, Position]] = []
         """The name, the way of reading and the position of each read."""
         self._ways: dict[ast.AST, str] = {}
-        """The way in which an expression is read, for expressions that are not ordinary VALUE
-        reads.
-        """
+        """The way in which each expression is read. Ordinary VALUE reads are left out."""
         self.loops: list[tuple[tuple[Position, Position], tuple[Position, Position]]] = []
         """The start and end of each loop, and the start and end of its iterable. The iterable is
         evaluated only once, so its reads do not repeat.

@@ -32,8 +32,8 @@ from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
 INLINE_BYTES_MAX: Final = 4 << 10
-"""The size up to which a chunk is stored in the checkpoint itself. A larger chunk becomes a blob (a
-separate file named by its hash), which costs two fsyncs on each machine that keeps a copy.
+"""The size up to which a chunk is stored in the checkpoint itself. A larger chunk becomes a blob, a
+separate file named by its hash. Each blob costs two fsyncs on each machine that keeps a copy.
 """
 
 Chunk: TypeAlias = bytes | tuple[str, int]
@@ -144,8 +144,8 @@ class SavedFiles:
                 found.append(stored(path)._replace(name=name))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
-            # A task may run twice at once, and its slower run may still be creating and removing
-            # files after the task has finished. A listed file can therefore disappear.
+            # Two copies of a task may run at once. The slower copy may still create and remove
+            # files after the faster one has finished. A listed file can therefore disappear.
             with contextlib.suppress(FileNotFoundError):
                 private[name] = stored(path)
         leftovers = (
@@ -215,7 +215,9 @@ def _restore_outside(snapshot: Snapshot) -> None:
 
 
 def _write(path: str, change: Change) -> None:
-    """Write a file from the chunks in `change.data`, keeping the inode of a writable file."""
+    """Write a file from the chunks in `change.data`. An existing file keeps its inode if it is
+    writable.
+    """
     folder, name = os.path.split(path)
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))

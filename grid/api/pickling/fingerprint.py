@@ -18,8 +18,8 @@ from typing import Any, Final
 import cloudpickle
 
 GROWTH_MAX: Final = 8
-"""An attempt to pickle a value is abandoned when its output exceeds this multiple of the size of
-the pickle from which the value was loaded.
+"""The limit on the size of a value's new pickle, as a multiple of the original pickle's size. The
+original is the pickle from which the value was loaded. Pickling is abandoned above this limit.
 
 `_PlainDataPickler` doesn't remember the objects that it has written, so it writes a shared object
 once for each reference to it. Without a limit, its output could grow exponentially.

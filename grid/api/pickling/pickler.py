@@ -1,9 +1,9 @@
-"""Extends cloudpickle, which pickles the functions and classes of the user's script by value (with
-their code).
+"""Extends cloudpickle. That library pickles the script's functions and classes by value, which
+means with their code.
 
 The main addition is determinism. A restarted script reuses recorded results only if its calls match
-the recorded calls, and it may have been restarted on another machine. A value must therefore give
-the same bytes in every process that runs the same script:
+the recorded calls. The restart may happen on another machine. A value must therefore give the same
+bytes in every process that runs the same script:
 
 - Pickles hold no machine-specific paths (see `paths.py`).
 - Classes have no random identifiers (see `classes.py`).
@@ -50,7 +50,7 @@ _BUILTIN = frozenset(
     {*cloudpickle._BUILTIN_TYPE_NAMES, type(None), type(...), type(NotImplemented)}
 )
 _HOOKS = frozenset({main_module.define, main_module.settle_function, cloudpickle._make_function})
-"""Functions that pickles call while loading. They are always pickled by name."""
+"""Helper functions that are called during unpickling. They are always pickled by name."""
 
 
 def _make_values_portable(values: dict[str, Any]) -> None:
@@ -110,9 +110,9 @@ def _file_of(code: types.CodeType) -> Any:
 
 def _reduce_code(code: types.CodeType) -> Any:
     make, parts = cloudpickle._code_reduce(code)
-    # Pickle writes a shared object only once. Two fields may share one tuple in this process, but
-    # have separate tuples in a process that unpickled the code. Copying the tuples gives the same
-    # bytes in both cases.
+    # Pickle writes a shared object only once. Two fields may share one tuple in this process. In a
+    # process that unpickled the code, the same fields may have separate tuples. Copying the tuples
+    # gives the same bytes in both cases.
     copied = [(*part,) if type(part) is tuple else part for part in parts]
     # Field 10 is `co_filename`, through which tracebacks and `inspect` find the source.
     copied[10] = _file_of(code)
@@ -270,8 +270,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_class_method(self, method: types.MethodType) -> Any:
         """Reduce a bound class method to its function and its class.
 
-        Looking the method up by name could fail while loading, because a class that is pickled by
-        value may not have its attributes yet.
+        A class that is pickled by value gets its attributes late during unpickling. Looking the
+        method up by name could therefore fail.
         """
         by_name = cloudpickle._should_pickle_by_reference(method.__self__)
         return NotImplemented if by_name else (types.MethodType, (method.__func__, method.__self__))
@@ -365,8 +365,8 @@ def can_send(value: Any, loss: str) -> bool:
 def cloud_dumps(value: Any) -> bytes:
     """Pickle a value with `CloudPickler`.
 
-    In the result, placeholders replace the path of the job's folder on this machine and the job's
-    secret strings (see `paths.relocatable`).
+    The result has placeholders for two things: the job's secret strings, and the local path of the
+    job's folder (see `paths.relocatable`).
     """
     out = io.BytesIO()
     CloudPickler(out).dump(value)

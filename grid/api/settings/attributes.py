@@ -63,7 +63,9 @@ class Target(NamedTuple):
     name: str
     rest: str
     imported: str
-    """The dotted name that an import anywhere in the script binds to `name`, or "" if none does."""
+    """The dotted name of what the script imports as `name`, or "" if there is no such import. The
+    import may be anywhere in the script.
+    """
 
 
 def assigned() -> list[Target]:
@@ -132,8 +134,8 @@ def _module_of(name: str, value: Any) -> Path | None:
     """Return the module name and attribute prefix by which a worker can find `value`, or None.
 
     `value` is the object in the script's variable `name`. A worker can find `value` if it is an
-    installed or built-in module. A worker can also find it if it is the attribute `name` of the
-    module that defines its class, or of a parent package of that module.
+    installed or built-in module. It can also find `value` as the attribute `name` of a module. That
+    module must define the class of `value`, or be a parent package of the defining module.
     """
     if isinstance(value, types.ModuleType):
         # `sys` is excluded because `standard.py` covers its settings.

@@ -17,8 +17,8 @@ first:
 DataFusion's errors, `progress.py` shows a progress bar, and `command.py` is the script behind the
 command `grid sql`.
 
-Only tasks import DataFusion. The command line imports several of these modules even where
-DataFusion and pyarrow are not installed, so those two packages are imported only inside functions.
+Only tasks import DataFusion. The command line imports several of these modules, and must work
+without DataFusion and pyarrow. Those two packages are therefore imported only inside functions.
 """
 
 DATAFUSION = 55

@@ -1,12 +1,12 @@
 """Names and reads the files in a job's folder, which is `jobs/<job id>/` in the peer's data folder.
 
 Every job folder has `spec`, the job's signed description. The folder of an ended job also has
-`outcome`, which says how the job ended, and `shown.json`, which is the object that `grid show
---json` prints for it. The script's output is in `stdout` and `stderr`. The constants below name the
-other files.
+`outcome` and `shown.json`. `outcome` says how the job ended. `shown.json` holds the object that
+`grid show --json` prints. The script's output is in `stdout` and `stderr`. The constants below name
+the other files.
 
-`job_registry.py` writes most of these files. The archive, which is the peer's collection of ended
-jobs, reads them with the functions here, and represents a loaded job as an `ArchivedJob`.
+`job_registry.py` writes most of these files. The archive is the peer's collection of ended jobs. It
+reads the files with the functions here, and represents a loaded job as an `ArchivedJob`.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ random generator, so a run can be repeated exactly. The time is in seconds. The 
 never go back, and must keep running while the machine is suspended.
 
 A new group starts without an election, so that a job can begin at once. Its first records hold the
-list of members, term 1, and each member's vote for a first leader, which the caller of `Raft.found`
-appoints. The appointment does not survive a restart: a member that restarts from disk must win an
-election before it leads.
+list of members, term 1, and each member's vote for a first leader. The caller of `Raft.found`
+appoints that leader. The appointment does not survive a restart: a member that restarts from disk
+must win an election before it leads.
 
 This class offers no read operation. Callers rely only on committed log entries, so a read never
 depends on this member still being the leader, or on accurate clocks.
@@ -91,7 +91,7 @@ class Raft(CandidateRole, FollowerRole):
 
         Each of the other founding members either calls `found` with the same arguments, or calls
         `restart` with an empty log and receives everything from the leader. Create the leader last,
-        because it starts leading at once and steps down unless a majority answers within an
+        because it starts leading at once. It steps down unless a majority answers within an
         election timeout.
 
         Raises ValueError if `config` is invalid, or does not contain `node` and `leader`.
@@ -197,9 +197,7 @@ class Raft(CandidateRole, FollowerRole):
         self._become_follower(message.term, None)
 
     def _answer_stale(self, sender: NodeId, message: RaftMessage) -> None:
-        """Reject a request from an old term with a reply that has the current term (section
-        3.3).
-        """
+        """Reject a request from an old term, and tell its sender the current term (section 3.3)."""
         if isinstance(message, RequestVote):
             point = Point.SEND_PRE_VOTE_REPLY if message.pre else Point.SEND_VOTE
             self._send(point, sender, VoteReply(self.term, False, message.pre))

@@ -1,9 +1,9 @@
 """Delivers results to a restarted script in the order in which the earlier run got them.
 
 A script that takes results as they finish may choose its next call depending on which result came
-first. If the script is restarted because its machine has died, it can repeat its calls only if it
-gets the results in the original order. The job's log therefore gives each such result a *turn*,
-which is its position in the order of delivery (`grid.replication.state.job_state`).
+first. The script is restarted if its machine dies. It can then repeat its calls only if it gets the
+results in the original order. The job's log therefore gives each such result a *turn*, which is its
+position in the order of delivery (`grid.replication.state.job_state`).
 
 - A result waits until every lower turn has been delivered or struck off (marked as not coming). The
   wait normally ends, because a deterministic script makes all the earlier calls again, and lost
@@ -42,8 +42,8 @@ class Offer(NamedTuple, Generic[T]):
 class Order(Generic[T]):
     """Holds results back until it is their turn.
 
-    Tasks are identified by their stage (such as one `map` call) and their index in it, both as
-    numbered in the current run. `place` maps tasks to turns.
+    A task is identified by the number of its stage (such as one `map` call) and its index in that
+    stage. Both numbers refer to the current run of the script. `place` maps tasks to turns.
     """
 
     def __init__(self, turns: RangeSet) -> None:

@@ -5,9 +5,9 @@ peer holds. We say that the peer *claims* these tasks. Because each list is comp
 tasks to each other without asking the leader. Tasks are numbered within their *stage*, such as one
 `map` call.
 
-- Once per heartbeat, the leader looks for unclaimed tasks, which is called a *sweep*. A task is
-  queued again when it was unclaimed in `CLAIM_MISSED_MAX` consecutive sweeps. A single miss may
-  only mean that the task is moving between two peers.
+- Once per heartbeat, the leader looks for unclaimed tasks. This search is called a *sweep*. A task
+  is queued again if it was unclaimed in `CLAIM_MISSED_MAX` consecutive sweeps. A single miss might
+  just mean that the task is moving between two peers.
 - A peer loses its claims when it disconnects, or when it is silent for `LEASE_HEARTBEATS`
   heartbeats.
 - Tasks count as claimed as soon as the leader *grants* (assigns) them to a peer. They are therefore

@@ -1,4 +1,5 @@
-"""The entry point of a zygote, the process that forks a job's workers and its script's process.
+"""The entry point of a zygote, the process from which a job's workers and the job's script are
+forked.
 
 The daemon runs this file with the job's interpreter:
 

@@ -8,8 +8,8 @@ The daemon starts it for every sandbox, with the command line that `sandbox.py` 
   run `chmod 0 /dev/null` for the whole machine. Bubblewrap's own read-only mounts would make the
   devices unusable.
 - It blocks access to the machine's abstract Unix sockets, such as those of X11 and D-Bus. A job
-  with `--network` shares the machine's network namespace, which contains them. This uses Landlock,
-  and needs Linux 6.12.
+  with `--network` shares the machine's network namespace, and could otherwise reach those sockets.
+  The blocking uses Landlock, and needs Linux 6.12.
 - It makes process ids start at a random number. Scripts use process ids in file names and random
   seeds, and every sandbox would otherwise produce the same ids.
 - It limits the sandbox to PID_MAX process ids, unless that is 0. Without a cgroup, nothing else
@@ -169,8 +169,8 @@ def is_alive(pid: int) -> bool:
 def set_last_pid(init: int, pid_max: int) -> None:
     """Randomize the next process id in a sandbox, and limit its process ids to `pid_max`.
 
-    `init` is the sandbox's first process. Only a process inside the PID namespace, with the
-    capabilities of the namespace's owner, can change these settings. This function forks such a
+    `init` is the sandbox's first process. To change these settings, a process must be inside the
+    PID namespace and have the capabilities of the namespace's owner. This function forks such a
     process and waits for it to exit.
     """
     machines = os.open(PID_MAX, os.O_RDONLY)

@@ -1,13 +1,13 @@
 """Builds the bubblewrap command line that runs a program in the sandbox.
 
-The daemon creates one `Sandbox` when it starts, and asks it for a command whenever it starts a
-job's processes or installs a job's packages. The program gets its own namespaces, no capabilities,
-a seccomp filter, and the daemon's user id. The program is killed when the thread that started it
+The daemon creates one `Sandbox` at startup. That object supplies the commands that start a job's
+processes and install its packages. A sandboxed program gets its own namespaces, no capabilities, a
+seccomp filter, and the daemon's user id. The program is killed when the thread that started it
 exits, so start it from a long-lived thread.
 
 - The program sees only those parts of the daemon's data folder that the caller names explicitly.
-- No mount is made through a folder to which a previous sandbox could write, because a job could
-  have planted a symbolic link there.
+- No mount path passes through a folder that a previous sandbox could write to. A job could have
+  planted a symbolic link there.
 """
 
 from __future__ import annotations
@@ -50,8 +50,8 @@ ISOLATION: Final = (
 class Command(NamedTuple):
     """A command that starts a sandbox, and a description of the sandbox for the processes in it.
 
-    Run `argv` in a new process group, and let it inherit `fds`. All environment variables that it
-    is started with are visible inside.
+    Run `argv` in a new process group, and let it inherit `fds`. Every variable in the command's
+    environment is visible inside the sandbox.
     """
 
     argv: list[str]
@@ -98,8 +98,8 @@ class Sandbox:
         """Return the (device, inode) to which each mounted path currently leads on the machine.
 
         If a mounted file or folder is replaced outside, a running sandbox keeps showing the old
-        one. Comparing these numbers reveals whether a sandbox that was started in advance is out of
-        date.
+        one. A sandbox that was started in advance is therefore out of date if these numbers have
+        changed.
         """
         found = []
         for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):

@@ -109,7 +109,7 @@ class Memory:
         self._others_shared, self._others_kernel = ownerless_bytes()
 
     def count(self, threads: Threads, exact_above: int) -> Used:
-        """Return the job's memory that the kernel can't reclaim.
+        """Return the job's memory use, counting only memory that the kernel can't reclaim.
 
         An exact measurement is slow. If a quick upper bound is at most `exact_above`, return that
         bound.
@@ -173,8 +173,7 @@ def _unix_sockets(network: str) -> int:
 
 
 def _socket_bytes_max() -> int:
-    """Return an upper bound on the bytes that one Unix socket has sent and its receiver has not
-    read.
+    """Return an upper bound on the unread bytes that one Unix socket can have sent.
 
     The bound is twice the size of the socket's buffer, because an almost full buffer still accepts
     one more message.

@@ -103,10 +103,10 @@ class GrantIntake:
         }
 
     def proofs(self, latest: bool = False) -> list[GrantChain]:
-        """Return messages that prove to the leader which tasks this peer was granted.
+        """Return messages for the leader. They prove which tasks this peer was granted.
 
-        The leader accepts results only for tasks that it knows were granted to this peer. It
-        already knows the grants that it signed itself in this epoch, so the messages contain all
+        The leader accepts results only for tasks that it knows were granted to this peer. The
+        leader already knows the grants that it signed in this epoch. The messages contain all the
         other grants. With `latest`, only the most recent chain of grants is included.
         """
         present = self._leader, self._epoch
@@ -187,7 +187,8 @@ class GrantIntake:
     ) -> None:
         """Store a stage as the current leader declares it, downloading its function if necessary.
 
-        If this peer has the stage with a different function, the old stage is dropped first.
+        This peer may already know the stage, but with a different function. The old stage is then
+        dropped first.
         """
         stage, digest, store = declaration.stage, declaration.function, self._runner.store
         function = store.add_function(digest, code)

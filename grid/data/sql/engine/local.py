@@ -2,8 +2,8 @@
 
 DataFusion reads local paths, but a table's file may be on another machine, and a task often needs
 only a few of its columns and row groups. The task therefore makes a sparse copy that contains only
-the footer and those parts. The gaps contain zeros, which are not a valid Parquet page, so reading a
-gap by mistake raises an error instead of returning wrong rows.
+the footer and those parts. The gaps contain zeros, which are not a valid Parquet page. Reading a
+gap by mistake therefore raises an error instead of returning wrong rows.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ from grid.data.sql.errors import SqlError
 WHOLE_BYTES_MAX = 4 << 20
 """The size up to which a file is downloaded whole. It then stays available for later queries."""
 GAP_BYTES_MAX = 64 << 10
-"""The largest gap between two needed ranges that is cheaper to download than a second request."""
+"""Two needed ranges are downloaded together if the gap between them is at most this size.
+Downloading such a gap is cheaper than a second request.
+"""
 
 
 @contextlib.contextmanager
