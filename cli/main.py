@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 
 class Command(NamedTuple):
-    """The location of a command's function, and the heading (`panel`) that lists it in the help."""
+    """The location of a command's function. The help lists the command under the heading
+    `panel`.
+    """
 
     module: str
     function: str

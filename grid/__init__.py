@@ -7,8 +7,9 @@
         ...
 
 This is the module that a user's script imports. To keep the import fast, each public name is loaded
-from its own module on first use. The import also registers an exit handler that waits for
-unfinished calls, and a hook that adds the grid as a backend when joblib or Dask is imported.
+from its own module on first use. The import also registers an exit handler and an import hook. The
+handler waits for unfinished calls. The hook adds the grid as a backend when joblib or Dask is
+imported.
 
 docs/reference/api.md describes the public names, and ARCHITECTURE.md describes the packages.
 """
@@ -20,7 +21,8 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-# This import comes first, because on Windows it exits with advice before other imports can fail.
+# On Windows, this import prints advice and exits. It must come first, because the other imports
+# could fail there.
 from grid import platform  # noqa: F401
 from grid.api.settings.modules import watch
 

@@ -28,8 +28,8 @@ Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 Bytes64 = Annotated[bytes, msgspec.Meta(min_length=64, max_length=64)]
 """An ed25519 signature."""
 Seconds = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
-"""A Unix time in whole seconds. The upper bound ensures that any value that a peer sends can be
-converted to a float exactly.
+"""A Unix time in whole seconds. The upper bound ensures that every accepted value converts to a
+float exactly.
 """
 
 _encoder = msgspec.msgpack.Encoder(order="sorted")

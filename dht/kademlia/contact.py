@@ -1,8 +1,10 @@
-"""Contacts, which are other peers' keys and addresses, and the state that the DHT keeps for each.
+"""Defines contacts, and the data that the DHT keeps about each peer.
 
-A contact's id is always computed from its public key, so a peer cannot claim another id. The state
-includes round-trip time estimates, from which `dht.kademlia.rpc` derives its timeouts. The state of
-the least recently used peer is evicted when the table is full.
+A contact is another peer's public key and address. Its id is always computed from the key, so a
+peer cannot claim another id.
+
+A `PeerState` includes a round-trip time estimate. `dht.kademlia.rpc` derives its timeouts from
+these estimates. When the table of states is full, the least recently used one is evicted.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ USUAL_RTT_S = 0.05
 USUAL_RTT_GAIN = 0.2
 """The weight of a new sample in the average round-trip time over all peers."""
 FALL_FACTOR = 3
-"""The factor by which a sample's weight is multiplied if the sample is below the average.
+"""A sample that is below the average has its weight multiplied by this factor.
 
 Estimates therefore fall faster than they rise. That is safe, because a timeout that is too short
 only causes one needless retransmission.
@@ -69,13 +71,13 @@ class PeerState:
     """The state that is kept for one peer. Times are monotonic seconds."""
 
     token: bytes = NO_TOKEN
-    """The token that the peer gave us from `token_address`. Our requests include it to prove that
-    we can receive datagrams at our source address.
+    """The token that the peer sent us from its address `token_address`. Our requests include the
+    token. This proves that we can receive datagrams at our source address.
     """
     token_address: Address | None = None
     beyond_usual_s: float = 0.0
-    """The moving average of the amount by which this peer's round trips exceed the average over all
-    peers (`PeerStates.usual_rtt_s`).
+    """A moving average of this peer's round-trip time minus `PeerStates.usual_rtt_s`, the average
+    over all peers.
     """
     heard_s: float = float("-inf")
     misses: int = 0
@@ -116,12 +118,12 @@ class PeerStates:
     def sample(self, id_: bytes, rtt_s: float, *, is_exact: bool) -> None:
         """Record a round-trip time to a peer.
 
-        `is_exact` is false if the request was retransmitted, in which case `rtt_s` is only an upper
-        bound. The peer's own estimate uses only exact samples (Karn's algorithm).
+        `is_exact` is false if the request was retransmitted. In that case, `rtt_s` is only an upper
+        bound. The estimate for this one peer uses only exact samples (Karn's algorithm).
 
-        The overall average uses all samples. Otherwise, once this machine was so overloaded that
-        every request timed out and was retransmitted, no sample would be exact and the timeout
-        could never grow. The retransmissions would then keep adding to the overload.
+        The overall average uses all samples. On an overloaded machine, every request may time out
+        and be retransmitted, so that no sample is exact. Without the inexact samples, the timeout
+        could never grow, and retransmissions would keep adding to the overload.
         """
         if is_exact:
             state = self.of(id_)

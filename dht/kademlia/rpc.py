@@ -64,18 +64,18 @@ LATE_S = 0.1
 already be in the socket's buffer, so the wait is repeated once.
 """
 RETRIES_MAX = 2
-"""The maximum number of times that one request is repeated because the receiver demands a new
-address token. A well-behaved peer never demands more repetitions.
+"""The maximum number of times that one request is repeated with a new address token. The receiver
+asks for each repetition. A well-behaved receiver stays within this limit.
 """
 REQUESTS_MAX = 512
 """The maximum number of outgoing requests in flight. Further callers wait."""
 GIVEN_UP_MAX = 256
-"""The maximum number of failed requests that are remembered, so that a late answer still gives a
-round-trip sample.
+"""The maximum number of failed requests to remember. A late answer to a remembered request still
+gives a round-trip sample.
 """
 SEEN_MAX = 8_192
 """The maximum number of message ids that are remembered to detect replayed requests. Only recent
-ids are needed, because a request that is older than two minutes is rejected for its expired token.
+ids are needed. After two minutes, a request is rejected anyway because its token has expired.
 """
 
 
@@ -101,8 +101,8 @@ class _Pending:
 
 
 Handler = Callable[[Contact, Kind, Packet], tuple[Kind, bytes] | None]
-"""A function that gets a request with a verified signature and address, and returns the answer's
-kind and body, or None.
+"""A function that answers a request. The request's signature and address are already verified. The
+function returns the answer's kind and body, or None to send no answer.
 """
 
 

@@ -83,7 +83,7 @@ class Ref(_Argument, Generic[T]):
 
 
 def get_shared(ref: Ref[T]) -> T:
-    """Return the object of `ref`, which all tasks in this process share.
+    """Return the object that `ref` refers to. All tasks in this process share the object.
 
     Callers must not change the object.
     """

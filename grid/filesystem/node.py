@@ -45,10 +45,11 @@ from grid.storage.blobs.fetch import Fetcher
 SETTLE_S: Final = 15.0
 """The maximum time for which the leader delays a request while the catalogue's group is changing.
 
-A new group starts with only the peer that founded it. A write waits until the members that were
-added since have caught up, so that the write survives the loss of the founder. After a network
-split, reads and writes also wait until the other side's catalogue has been merged, so that the
-other side's files do not appear to be missing.
+A new group starts with only the peer that founded it. A write waits until the newer members have
+caught up, so that it survives the loss of the founder.
+
+After a network split, reads and writes also wait until the other side's catalogue has been merged.
+Otherwise the other side's files would appear to be missing.
 """
 log = logging.getLogger(__name__)
 
@@ -161,9 +162,9 @@ class FileNode:
             if self.catalogue.leader != peer and (
                 self.catalogue.leader is None or not leader.provisional
             ):
-                # A peer with the submit role (the right to submit jobs) is believed when it claims
-                # to lead. For any other peer, we forget who the leader is, so that
-                # `CatalogueClient` asks the other peers.
+                # We believe a claim to lead only from a peer with the submit role (the right to
+                # submit jobs). If any other peer claims to lead, we forget who the leader is.
+                # `CatalogueClient` then asks the other peers.
                 self.catalogue.leader = peer if self.peers.may_submit(peer) else None
             await self._keepers.hear(leader)
         held, replica = self.holdings, self.group.replica

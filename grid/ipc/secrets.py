@@ -19,8 +19,8 @@ from pathlib import Path
 
 NAME = re.compile(r"\w[\w-]{0,63}", re.ASCII)
 SECRETS_MAX = 64
-"""The maximum number of secrets on one machine. The limit exists because all secrets' names are
-sent with each of the peer's requests for tasks.
+"""The maximum number of secrets on one machine. The limit exists because the peer sends the names
+of all its secrets whenever it asks for tasks.
 """
 
 
@@ -37,11 +37,11 @@ def names(home: str | os.PathLike[str]) -> list[str]:
 
 
 def machine() -> str:
-    """Return a unique name for this machine that starts with its host name."""
+    """Return a unique name for this machine. The name starts with the host name."""
     from grid.platform.host import machine_id
 
-    # The name always has the same length, so that the sizes of messages in a simulation don't
-    # depend on the machine that runs it.
+    # The name always has the same length. Message sizes in a simulation therefore don't depend on
+    # which machine runs the simulation.
     host = os.uname().nodename
     return f"{host[:15]}-{hashlib.sha256(os.fsencode(host + machine_id())).hexdigest()}"[:24]
 

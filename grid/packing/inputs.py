@@ -76,10 +76,13 @@ def find(
 
 
 def placed(found: dict[str, str]) -> dict[str, int]:
-    """Return the size, by path, of each input file that has a location relative to the script.
+    """Return a map from path to size for the input files that have a location relative to the
+    script.
 
-    Two kinds of file have no such location: files of the standard library, and files outside the
-    script's folder that were given by an absolute path.
+    Two kinds of file have no such location:
+
+    - Files of the standard library.
+    - Files that were given by an absolute path and lie outside the script's folder.
     """
     return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
 
@@ -89,11 +92,11 @@ def _has_place(name: str) -> bool:
 
 
 def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
-    """Write the packs and the manifest for the files in `found` to the folder `staging`.
+    """Write the packs and the manifest to the folder `staging`. They cover the files in `found`.
 
-    `archived` lists the files that are already in the archive of the job's code. To avoid uploading
-    such a file twice, it is skipped if it has a location relative to the script (see `placed`).
-    Raises PackError.
+    `archived` lists the files that are already in the archive of the job's code. Such a file is
+    skipped if it has a location relative to the script (see `placed`). This avoids uploading it
+    twice. Raises PackError.
     """
     found = {
         name: path
@@ -236,7 +239,9 @@ class _PackWriter:
         return self._folder / f"{len(self.packs):06}.pack"
 
     def _publish(self, path: Path, name: str, members: list[tuple[str, int, int]]) -> None:
-        """Record the files of the pack whose hash is `name`, and delete a duplicate pack."""
+        """Record the files in a new pack. `name` is the pack's hash. If an identical pack exists,
+        delete the new one.
+        """
         if name in self._known:
             path.unlink()
         else:

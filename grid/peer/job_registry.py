@@ -73,10 +73,10 @@ class HostedJob:
         self.output = JobOutput(folder)
         self.replica: Replica | None = None
         self.history = folders.read(folder / HISTORY, optional=True)
-        """The name of the branch whose output is in this job's stdout and stderr files.
+        """The name of the branch that wrote the contents of this job's stdout and stderr files.
 
-        A branch is a separate history of the job, which the surviving replicas begin after a
-        majority was lost. The original history has the empty name.
+        A branch is a separate history of the job. If a majority of the replicas is lost, the
+        survivors begin a new branch. The original history has the empty name.
         """
         self.shown: dict[str, Any] | None = None
         """The leader's final description of the job (as for `grid show`), or None if the job has
@@ -87,8 +87,8 @@ class HostedJob:
     def enter(self, branch: bytes, same: tuple[int, int]) -> None:
         """Switch the output files to another branch of the job.
 
-        `same` gives the number of bytes at the start of stdout and of stderr that both branches
-        share. The files are truncated to those lengths.
+        The output of the two branches has a common prefix. `same` gives its length in bytes for
+        stdout and for stderr. The files are truncated to those lengths.
         """
         self.output.filling = None
         for fd, length in enumerate(same, start=1):
@@ -292,7 +292,9 @@ class JobRegistry:
             self.archived.refresh(job)
 
     def _write_end(self, job: JobId) -> bool:
-        """Save an ended job's final announcement. Return True if it differs from the old file."""
+        """Save an ended job's final announcement. Return True if it differs from the one saved
+        before.
+        """
         entry, folder = self.board.get(job), self.folder / job.hex()
         if (
             entry is None
@@ -446,10 +448,11 @@ class JobRegistry:
         return sum(stage["done"] for stage in stages), sum(stage["total"] for stage in stages)
 
     def stranded(self) -> tuple[list[JobRun], list[JobRun]]:
-        """Return the running jobs that no other machine could continue, as two lists.
+        """Return the running jobs that no other machine could continue.
 
-        The first list has the jobs whose only replica is on this peer. The second has the
-        `grid.connect()` jobs, whose scripts run in processes of this machine's user.
+        The result is two lists. The jobs in the first list have their only replica on this peer.
+        The second list has the `grid.connect()` jobs. Their scripts run in the user's own processes
+        on this machine.
         """
         runs = [
             run for run in self.led.values() if run.output.outcome is None and not run.abandoned

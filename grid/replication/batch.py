@@ -33,9 +33,9 @@ long as an fsync plus a network round trip.
 PATIENCE_S: Final = 0.1
 """The maximum delay of a patient event, such as a task's result.
 
-The delay has a cost: if the leader dies, the results from its own workers that are still queued are
-lost. The benefit is that there are fewer entries, so the other members spend less time on messages
-and fsyncs and more on their tasks.
+The delay has a cost: if the leader dies, the queued results from its own workers are lost. The
+benefit is that there are fewer entries. The other members therefore spend less time on messages and
+fsyncs, and more on their tasks.
 """
 BATCH_BYTES: Final = 256 << 10
 """The maximum total size of the events that share one entry. An event that exceeds this size gets
@@ -47,7 +47,7 @@ without yielding to its event loop. A full entry blocks the member's process for
 millisecond.
 """
 PENDING_BYTES_MAX: Final = 8 << 20
-"""The size of the uncommitted events above which `Replica.room` makes its callers wait."""
+"""`Replica.room` makes its callers wait while the uncommitted events take more bytes than this."""
 
 
 class Batch:

@@ -65,7 +65,7 @@ KEEP_BLOBS_MAX: Final = 256
 """The number of blobs that are accepted from one `Keep` message. The rest is ignored."""
 ENDED_JOBS_MAX: Final = 1024
 """The number of finished jobs that a peer remembers. A late `Keep` for such a job is refused,
-because its pins would never be released.
+because nothing would ever release the new pins.
 """
 GATHER_S: Final = 0.01
 """The delay between a change and the next copy requests, so that several blobs can share one
@@ -76,7 +76,9 @@ ASK_S: Final = 2.0
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""A peer that did not answer within ASK_S is asked last in all searches for blobs for this long."""
+"""The time for which a peer is asked last in every search for a blob. It starts when the peer fails
+to answer within ASK_S.
+"""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -92,10 +94,10 @@ def owner_of(job: JobId) -> str:
 
 
 class CopyHolder:
-    """Keeps copies of blobs on this peer, for all jobs whose leaders ask for them.
+    """Keeps copies of blobs on this peer at the request of each job's leader.
 
     Once the copies take `bytes_max` bytes, a further blob is accepted only if it is already pinned
-    here, and so needs no additional space.
+    here. Such a blob needs no additional space.
     """
 
     def __init__(
@@ -120,7 +122,7 @@ class CopyHolder:
     # ---- keeping ----
 
     async def answer_keep(self, peer: PeerId, message: Keep) -> None:
-        """Store the copies that the job's leader `peer` requests, and report to it which blobs were
+        """Store the copies that `peer`, the job's leader, requests. Tell `peer` which blobs were
         kept and which were refused.
         """
         job = JobId(message.job)
@@ -344,8 +346,8 @@ class CopyManager:
         self.add(blob, size, copies=copies, holders=[self._me, *holders])
 
     def recorded(self, blobs: Iterable[Stored]) -> None:
-        """Track the blobs that an earlier leader recorded in the job's log, and copy those that
-        have too few holders.
+        """Track the blobs that an earlier leader recorded in the job's log. A blob with too few
+        holders gets more copies.
         """
         # An entry of size 0 stands for data that was discarded, so it needs no copies.
         for stored in (each for each in blobs if each.size):

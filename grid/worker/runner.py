@@ -2,18 +2,18 @@
 
 A peer (the daemon on one machine) has one `TaskRunner` for each job that it takes part in. On the
 job's leader, the scheduler fills the runner's queue with the calls that the script makes. On any
-other peer, the queue is filled with tasks that the peer was given. The runner works the same
-way in both cases.
+other peer, the queue is filled with tasks that the peer was given. The runner works the same way in
+both cases.
 
 Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
 one function. When `Slots` offers free capacity, the runner takes a range from the queue and gives
-it to a worker as a bundle, a batch that should run for about `GRAIN_S`. The pickled arguments of
-consecutive tasks are stored together in a segment. If a range's segment is on another machine, the
-range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts the workers
-and handles their results and their deaths.
+it to a worker. The range is then called a bundle, and should run for about `GRAIN_S`. The pickled
+arguments of consecutive tasks are stored together in a segment. If a range's segment is on another
+machine, the range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts
+the workers and handles their results and their deaths.
 
-- Until it is reported, every range is in one of four places: the queue, `Fetches`, a worker's
-  bundle, or the supervisor's list of reruns (tasks that wait for a fresh worker to run them again).
+- Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
+  supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
 - A worker receives a second bundle in advance only while its tasks are short.
 - The runner never unpickles anything, because the daemon must not run a job's code.
 - The scheduler, not the runner, decides whether a failed task is retried.
@@ -84,7 +84,8 @@ class TaskRunner:
     def push(self, works: list[TaskRange], head: bool = False) -> None:
         """Queue ranges and start them if slots are free.
 
-        With `head`, a stage that is not in the queue yet is placed at its front.
+        If `head` is true and a range's stage is not queued yet, that stage goes to the front of the
+        queue.
         """
         for work in works:
             self.queue.push(work, first=head)
@@ -180,7 +181,9 @@ class TaskRunner:
 
     @property
     def blocked(self) -> int:
-        """The number of workers whose task has submitted further tasks and is waiting for them."""
+        """The number of workers that are waiting for nested tasks (tasks submitted by their own
+        task).
+        """
         return sum(worker.blocked for worker in self.workers)
 
     def remaining_s(self) -> float:

@@ -21,7 +21,7 @@ from grid.api.pickling.pickler import cloud_dumps
 
 
 class ClassTable:
-    """The pickled classes that a series of values uses. Each class is pickled at its first use.
+    """A table of the pickled classes for a series of values. Each class is pickled on first use.
 
     If the values are arguments, `script` describes the `__main__` module that the receiving tasks
     will have. If the values are results, `script` is None, because the receiver already has the

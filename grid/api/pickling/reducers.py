@@ -195,14 +195,14 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
 
 
 NAMELESS_TYPES = {type(kind): kind for kind in (ctypes.Structure, ctypes.Union)}
-"""Maps each metaclass that can't be imported by name to one class that has this metaclass. The
+"""These metaclasses can't be imported by name. Each maps to one class that has this metaclass. The
 metaclass is pickled as a call of `type` on that class.
 """
 
 
 def _reduce_library(library: Any) -> Reduced:
-    """Reduce a ctypes library to its name and the signatures that the script has set on its
-    functions.
+    """Reduce a ctypes library to its name and the signatures of its functions, as set by the
+    script.
     """
     functions = {
         name: (function.restype, function.argtypes)
@@ -223,8 +223,8 @@ def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, 
 # ---- the environment, regex matches, directory entries and database rows ----
 
 MATCHED_MAX = 64 << 10
-"""A `re.Match` is pickled only if the string that was searched has at most this many characters,
-because the whole string is pickled with each match.
+"""A `re.Match` is pickled only if the searched string has at most this many characters. The limit
+exists because the whole string is pickled with each match.
 """
 
 
@@ -267,8 +267,8 @@ def _reduce_match(match: re.Match[Any]) -> Reduced:
 
 
 class DirEntry:
-    """The object that an `os.DirEntry` becomes when it is unpickled. A substitute is needed because
-    only `os.scandir` can create a real `os.DirEntry`.
+    """A substitute for an `os.DirEntry` after unpickling. Only `os.scandir` can create a real
+    `os.DirEntry`.
     """
 
     def __init__(self, path: Any) -> None:
@@ -349,9 +349,9 @@ def is_bare(value: Any) -> bool:
 def reduce_by_name(value: Any, classes: Callable[[Any], list[type]]) -> Reduced | None:
     """Reduce a module's sentinel or singleton to its name. Return None for any other value.
 
-    A sentinel or singleton must keep its identity, so a copy would not work. `classes` is a
-    function that takes an object and returns the classes that would be pickled with it by value
-    (with their code).
+    A sentinel or singleton must keep its identity, so it must not be copied. `classes` is a
+    function that takes an object. It returns the classes that the object's pickle would include by
+    value (with their code).
     """
     return reduce_constant(value) or _reduce_singleton(value, classes)
 
@@ -404,8 +404,8 @@ def constant_name(value: Any) -> tuple[str, str] | None:
 
 
 def _names_in(modules: Mapping[str, Any], kind: type) -> dict[int, list[tuple[str, str]]]:
-    """Find the globals of `modules` whose type is exactly `kind`. Return their (module, name) pairs
-    by the object's `id`.
+    """Find the globals of type `kind` in `modules`, ignoring instances of subclasses. Return a map
+    from each object's `id` to its (module, name) pairs.
     """
     found: dict[int, list[tuple[str, str]]] = {}
     for module_name, module in modules.items():
@@ -421,9 +421,9 @@ def _reduce_singleton(value: Any, classes: Callable[[Any], list[type]]) -> Reduc
     """Reduce a singleton of an installed package, such as `mpmath.mp`, to its name. Return None for
     any other value.
 
-    A global of a package counts as a singleton if it uses classes that the package created at run
-    time and that can't be imported. A copy would come with copies of those classes, and would not
-    work with the rest of the package.
+    Some packages create classes at run time, and those classes can't be imported. A package's
+    global counts as a singleton if it uses such a class. A copy of the global would use copies of
+    those classes, so it would be incompatible with the package.
     """
     kind = type(value)
     if kind not in _singletons:

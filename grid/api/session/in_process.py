@@ -47,8 +47,8 @@ _MAIN: Task = (-1, -1, 0)
 
 
 class _LocalRequests(Requests):
-    """Answers the requests that would normally go to the peer (the grid's daemon), and keeps stored
-    data in `folder`.
+    """Answers the requests that would normally go to the peer (the grid's daemon). Stored data is
+    kept in `folder`.
     """
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
@@ -114,9 +114,8 @@ class InProcess(Session):
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
-        """Maps a function's name and the task that submits it to a stage number and the count of
-        calls so far. A stage is a numbered group of calls: one map, or the submitted calls of one
-        function.
+        """Maps (function name, submitting task) to [stage number, number of calls so far]. A stage
+        is a numbered group of calls: one map, or the submitted calls of one function.
         """
         self._maps: dict[InProcessMap, None] = {}
 

@@ -38,8 +38,8 @@ from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 PENDING_BYTES_MAX = 64 << 20
-"""The maximum number of bytes of calls that are buffered while the peer has asked for a pause.
-Beyond this, `submit` blocks.
+"""While the peer has asked for a pause, calls are buffered up to this many bytes. Beyond this,
+`submit` blocks.
 """
 
 
@@ -75,8 +75,9 @@ class SubmitStage(Stage):
         return not self._futures
 
     def classes_changed(self) -> bool:
-        """Return whether the script has modified a class that an earlier call's arguments use. This
-        stage keeps the class as it was first pickled, so further calls then need a new stage.
+        """Return whether the script has modified a class since this stage pickled it with a call's
+        arguments. The stage keeps the first pickle of each class. After a modification, further
+        calls therefore need a new stage.
         """
         return self._table.changed()
 
@@ -240,10 +241,10 @@ class GridFuture(OrderedFuture):
     waits_in_session = False
     """True if threads must wait for this future through `Session.wait`.
 
-    This is necessary in two cases, in which a thread that simply slept might never be woken:
+    A thread that simply slept might never be woken in these two cases:
 
-    - The process may have no reader thread.
-    - A callback created the future, so the callback thread itself may be the one that waits for it.
+    - The process might not have a reader thread.
+    - A callback created the future, so the waiting thread might be the callback thread itself.
     """
 
     def __init__(self, session: Session) -> None:

@@ -202,12 +202,12 @@ def _run(
 
 
 def _may_save(variables: LoopState, source: Source) -> bool:
-    """Return whether to save a checkpoint. Warn if the user's loop changes a variable outside
-    `state`.
+    """Return whether to save a checkpoint. Warn if the user's loop changes a variable that is not
+    stored in `state`.
 
-    A takeover from a checkpoint would reset such a variable, so the stream saves no checkpoints if
-    it finds one. A TCP source is the exception: it can't be read again, so it always needs
-    checkpoints.
+    A takeover from a checkpoint would reset such a variable. If the stream finds such a variable,
+    it therefore saves no checkpoints. A TCP source is the exception: it can't be read again, so it
+    always needs checkpoints.
     """
     needed = isinstance(source, tcp.Socket)
     if name := variables.forgotten():
@@ -238,8 +238,8 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
 
 
 def _report_late(progress: _Progress, ended: bool) -> None:
-    """Print the number of late events when the first arrives, whenever the number has doubled, and
-    at the end of the stream.
+    """Print the number of late events when a report is due. A report is due after the first late
+    event, whenever the number has doubled, and when the stream ends.
     """
     late = progress.open.late
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):

@@ -3,8 +3,8 @@
 The owner is the user who submitted the job. There are two requests, both about ended jobs:
 
 - "forget" removes the job. `grid forget` sends it.
-- "fetched" reports that the owner has downloaded the job's results, so that the job may be evicted
-  before other jobs when disk space is short.
+- "fetched" reports that the owner has downloaded the job's results. When disk space is short, such
+  a job can be evicted before other jobs.
 
 Each request is an `Ask` message with that method name, and is sent only to peers that announce the
 feature `FORGET`. Each receiver checks for itself that the sender's certificate names the job's
@@ -54,8 +54,8 @@ class OwnerRequests:
     membership: Membership
     nursery: Nursery
     _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
-    """For each job, the ids of the blobs (stored files) that a user's `grid` command has yet to
-    download.
+    """For each job, the ids of the blobs (stored files) that are not downloaded yet. A user's
+    `grid` command downloads them.
     """
 
     # ---- asking ----
@@ -69,8 +69,8 @@ class OwnerRequests:
         try:
             shown = (await self.queries.ask(job, "show", {}))[0]
         except ControlError as error:
-            # A job that is reported as removed may still exist on a machine that was switched off
-            # during the removal, so the machines are asked anyway.
+            # The job is reported as removed, but we ask the machines anyway. A machine that was
+            # switched off during the removal may still have the job.
             if error.code != REMOVED:
                 raise
         else:

@@ -1,18 +1,18 @@
 """Finds out whether this machine can start a job, by trying to start it.
 
 A job's leader asks for this check before it hands the job over to another machine. `grid submit -d`
-also asks for it, before it tells the user that their own machine may be switched off. A fixed list
-of conditions would not be enough, because too much can go wrong. The job's Python may be missing,
-the package index may be unreachable, the disk may be full, and the sandbox or a worker may fail to
-start.
+also asks for the check before it tells users that they can switch off their own machine. A fixed
+list of conditions would not be enough, because too much can go wrong. The job's Python may be
+missing, the package index may be unreachable, the disk may be full, and the sandbox or a worker may
+fail to start.
 
-A *trial* therefore does everything that a leader does before it runs the script. It opens a
-workspace (a folder with the job's Python, packages and input files), starts one worker process, and
-closes everything again. The installed packages stay in the cache, so this machine can later take
-over the job quickly.
+A *trial* therefore does everything that a leader does before running the script. The trial opens a
+workspace (a folder with the job's Python, packages and input files). It then starts one worker
+process, and closes everything again. The installed packages stay in the cache, so this machine can
+later take over the job quickly.
 
 A trial runs only on request. After a failure, the answer stays "unable" until a later trial
-succeeds, and the pause between trials doubles. A job that waits for days thus causes few
+succeeds. Each failure doubles the pause between trials. A job that waits for days thus causes few
 installations, but still continues by itself once the cause is fixed.
 """
 
@@ -44,8 +44,8 @@ RETRY_S_MIN: Final = 10.0
 RETRY_S_MAX: Final = 300.0
 """The longest pause between trials. It bounds how long a job waits after a machine is repaired."""
 REASON_CHARS_MAX: Final = 1_000
-"""The length to which the reason for a failure is cut. It is enough for the few lines of an error
-from uv, the package installer.
+"""The reason for a failure is cut to this length. That is enough for the few lines of an error from
+uv, the package installer.
 """
 
 PREPARING: Final = Prepared("preparing")

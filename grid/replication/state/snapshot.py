@@ -35,10 +35,10 @@ from grid.replication.state.records import (
 
 VERSION: Final = 3
 VERSION_WITH_NEEDS: Final = 4
-"""The version of a snapshot that has the field `needs`, which lists the features that a peer must
-support to work on the job. An older release would silently ignore that field, so the higher version
-number makes such a release refuse the snapshot. Jobs without such requirements still use VERSION,
-which older releases can read.
+"""The version number for snapshots with the field `needs`. That field lists the features that a
+peer must support to work on the job. An older release would silently ignore the field, so the
+higher version number makes such a release refuse the snapshot. Jobs without such requirements still
+use VERSION, which older releases can read.
 """
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]

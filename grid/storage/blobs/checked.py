@@ -1,10 +1,10 @@
-"""Verifies the bytes that this peer sends to a peer that downloads only part of a blob.
+"""Verifies a range of a blob before this peer sends the range to another peer.
 
 A blob is named by the hash of its whole content, so a reader that downloads only a range cannot
 verify that range. The serving peer therefore does the verification (`serving.py` calls this
-module). At the first such request, it reads the whole blob, compares the hash with the blob's name,
-and remembers a short checksum for each 256 KiB block. For every request, it then compares the
-blocks that it reads with those checksums.
+module). At the first request for a range, the serving peer reads the whole blob and compares the
+hash with the blob's name. It also remembers a short checksum for each 256 KiB block. For every
+request, it then checks the requested blocks against those checksums.
 
 A blob that fails either check is deleted from the store, and the reader asks another peer.
 """

@@ -49,8 +49,8 @@ class InputTree:
         self.manifest = manifest
         self.folder = folder
         self.room_bytes = math.inf
-        """The number of bytes that may still be extracted. A manifest can list any number of files
-        that all refer to the same bytes of a pack, so without a limit a small pack could fill the
+        """The number of bytes that may still be extracted. In a manifest, any number of files can
+        refer to the same bytes of a pack. Without a limit, a small pack could therefore fill the
         disk.
         """
         self._store = store

@@ -1,9 +1,9 @@
 """The code that runs inside a job's processes, next to the user's own code.
 
 A job has one driver process, which runs its script, and worker processes, which run its tasks. The
-daemon (the peer) starts one fork server for each job, called the zygote, which forks the driver
-and the workers. These processes use the job's Python environment, so this code must not need any
-third-party packages except msgspec and cloudpickle.
+daemon (the peer) starts one fork server for each job. This server is called the zygote, and it
+forks the driver and the workers. These processes use the job's Python environment, so this code
+must not need any third-party packages except msgspec and cloudpickle.
 
 Starting a process:
 
@@ -15,7 +15,8 @@ Running tasks in a worker:
 
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
-- `seeding.py` seeds random number generators, and `threads.py` sizes libraries' thread pools.
-- `tidy.py` undoes a task's changes to the process, and `open_files.py` flushes its files.
+- `seeding.py` seeds random number generators, and `threads.py` limits the thread pools of
+  libraries.
+- `tidy.py` undoes a task's changes to the process, and `open_files.py` flushes the task's files.
 - `separate.py` and `probe.py` are used only by jobs that run with `--verify`.
 """

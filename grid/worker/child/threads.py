@@ -1,10 +1,11 @@
-"""Limits the thread pools of numerical libraries in a worker to the worker's share of the cores.
+"""Limits the thread pools of numerical libraries, so that a worker uses only its share of the
+cores.
 
 Libraries such as OpenBLAS start a thread for every core, which would overload a machine that runs
-many workers. Most of them read a limit from an environment variable when they are loaded. This
-module sets those variables with `putenv`, so that C code and subprocesses see them, while
-`os.environ` still shows only the script's variables. A library that is already loaded is configured
-through a function call instead.
+many workers. Most of these libraries read a limit from an environment variable when they are
+loaded. This module sets those variables with `putenv`. C code and subprocesses therefore see them,
+but `os.environ` still shows only the script's variables. A library that is already loaded is
+configured through a function call instead.
 
 A variable that the user has set is never overridden.
 """
@@ -49,8 +50,9 @@ LOADED: Final = {
     "libomp": (OMP, ["omp_set_num_threads"]),
     "libiomp": (OMP, ["omp_set_num_threads"]),
 }
-"""The libraries that can be configured after loading. Each key is a part of a library's file name,
-and each value holds its variable and the possible names of its setter function.
+"""The libraries that can be configured after loading. Each key is a substring of a library's file
+name. Each value holds the library's environment variable and the possible names of its setter
+function.
 """
 LOADERS: Final = ("numpy", "torch")
 """The Python modules that load the libraries in `LOADED`. If none of these modules is imported, we
