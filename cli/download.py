@@ -26,8 +26,8 @@ from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
-"""The size of the largest pack (a bundle of small files) that is kept in memory. A correct peer
-makes packs of at most half this size.
+"""A pack is a bundle of small files. Packs up to this size are kept in memory. A correct peer makes
+packs of at most half this size.
 """
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""
@@ -171,8 +171,8 @@ def _fetch(
     """Download `files` under `names`, which are relative to the folder `into`.
 
     `bounds` returns the folder within which a name must stay. `fresh` is true if `into` does not
-    exist yet. Unless it is true, files that other programs would run or read as settings are
-    refused. If files are refused, Failure is raised after the others have been written.
+    exist yet. In an existing folder, a file is refused if other programs would run it or read it as
+    settings. If files are refused, Failure is raised after the others have been written.
     """
     packs, destination = Packs(client, job), Destination(into, bounds)
     written: list[str] = []

@@ -15,8 +15,8 @@ from dht.core.membership import Certificate
 from dht.core.records import KIND_CHARS_MAX, Record
 
 HOST_CHARS_MAX = 64
-"""The length limit for a host in an answer. Such hosts are IP addresses, and the longest kind, an
-IPv6 address with a zone, has 60 characters.
+"""The length limit for a host in an answer. Such hosts are IP addresses. An IPv6 address with a
+zone is the longest, at 60 characters.
 """
 CERTIFICATES_MAX = 6
 """The maximum number of certificates in one datagram. Each takes 163 bytes."""
@@ -101,7 +101,7 @@ class Stored(Struct, frozen=True):
 
 
 class Hello(Struct, frozen=True):
-    """A request that sends the sender's `certificates`, and asks for the chain of the key `want`.
+    """A request for the chain of the key `want`. It also carries the sender's `certificates`.
 
     A chain is the list of certificates that leads from the grid's root key to a member's key. It
     may need several datagrams, so `offset` is the index of the first certificate to return.

@@ -1,7 +1,7 @@
 """`grid.context` and `grid.output`, two functions for users' scripts and tasks.
 
-`context` tells the calling code in which job, in which task and on which machine it is running.
-`output` returns a path for a file that should become part of the job's output.
+`context` describes the job, the task and the machine of the calling code. `output` returns a path
+for a file that should become part of the job's output.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ class Context:
     job_name: str
     """The name under which the job is listed."""
     stage: int | None
-    """The number of the task's stage, which is the `map` or the group of submitted calls that the
-    task belongs to. It is None in the script.
+    """The number of the task's stage. A stage is one `map`, or one group of submitted calls. The
+    number is None in the script.
     """
     task: int | None
     """The task's index in its stage. None in the script."""

@@ -18,9 +18,7 @@ from grid.filesystem.messages import Health, List, Page, Row, Status
 from grid.filesystem.plan import COPIES
 
 PAGE_ROWS: Final = (1 << 20) // (PATH_BYTES_MAX + 2 * FILE_BYTES)
-"""The number of rows in a page. It is chosen so that a page with the longest paths fits into a
-message.
-"""
+"""The number of rows in a page. A page then fits into a message even with the longest paths."""
 LISTINGS_MAX: Final = 32
 """The maximum number of partly read listings that are kept. Beyond this number, the oldest listing
 is dropped, and the client that was reading it must start again.

@@ -32,8 +32,8 @@ from grid.worker.processes.environment import REFUSED
 FOLDER = "session"
 """The name of the folder in the archive that holds the modules."""
 UNKNOWN_MAX = 8
-"""The maximum number of attempts to resolve the lock file. A failed attempt can reveal
-distributions that the package index lacks, and the next attempt omits them.
+"""The maximum number of attempts to resolve the lock file. A failed attempt can show that the
+package index lacks some distributions. The next attempt omits those.
 """
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")

@@ -1,10 +1,10 @@
 """Finds out how many cores and how much memory this process may use.
 
 The grid uses these numbers to decide how many worker processes a machine can run. A container
-usually sees all cores of its host and is limited by a cgroup quota instead. For example, `docker
-run --cpus 2` on a host with 64 cores allows 200 ms of processor time in every 100 ms. With one
-worker for each visible core, 64 workers would merely compete for those 200 ms, and would need 32
-times as much memory as two workers.
+usually sees all cores of its host, but a cgroup quota limits their use. For example, `docker run
+--cpus 2` on a host with 64 cores allows 200 ms of processor time in every 100 ms. With one worker
+for each visible core, 64 workers would merely compete for those 200 ms, and would need 32 times as
+much memory as two workers.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """One replica of a job's log: this peer's copy of the log, and the job's state built from it.
 
 A job's log is a sequence of events, such as "these tasks are done". Several peers (machines) hold a
-replica and agree on the log with Raft. The peer whose replica is the Raft leader runs the job's
+replica and agree on the log with Raft. One replica is the Raft leader. Its peer runs the job's
 script and proposes new events. `replicas.py` creates and runs replicas in the peer's daemon, and
 `Hooks` reports to the rest of the daemon what happens to them.
 
@@ -9,11 +9,11 @@ script and proposes new events. `replicas.py` creates and runs replicas in the p
   restart, or after a snapshot has replaced the state.
 - No event is ever skipped. A replica stops at an entry that it cannot decode, or that requires a
   feature which this release lacks.
-- An elected leader starts to act (`Hooks.took_over`) only when it has applied all earlier events,
-  and a majority of the voters have signed a statement that it is the leader.
-- A leader may act only during its lease, which ends a fixed time after a majority last answered it.
-  When a laptop wakes from sleep, any trio task may run before the timer that ends the lease.
-  `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
+- An elected leader must apply all earlier events before it starts to act (`Hooks.took_over`). A
+  majority of the voters must also have signed a statement that it is the leader.
+- A leader may act only during its lease. The lease ends a fixed time after a majority last answered
+  the leader. When a laptop wakes from sleep, any trio task may run before the timer that ends the
+  lease. `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
 """
 
 from __future__ import annotations
@@ -140,8 +140,9 @@ class Replica:
         """Build a replica from its `journal`, which is its log on disk.
 
         `found` is given if this replica founds a new group and is to lead it. `enlister` is the
-        peer that requested this replica, and `key` is the job's encryption key. Features that the
-        job requires of peergrid are added to `needs`, this peer's table of such requirements.
+        peer that requested this replica, and `key` is the job's encryption key. The job may require
+        optional features of peergrid. Those are added to `needs`, this peer's table of required
+        features.
 
         `collect` is called when this replica has applied its first entry as leader, and whenever
         the members change while it leads. It must gather the voters' signatures and then call
@@ -162,17 +163,17 @@ class Replica:
         self.fate = ""
         """One word that says why the replica was stopped, or "" if it was not."""
         self.progress = trio.lowlevel.ParkingLot()
-        """Tasks that park here are woken when events are applied, when the leader or the members
-        change, and when the replica ends.
+        """Trio tasks park here to wait for progress. Applied events wake them, as does a change of
+        leader or members, or the replica's end.
         """
         self.upkeep = trio.lowlevel.ParkingLot()
-        """The task that replaces the group's lost members parks here between its checks. Waking
-        that task triggers a check at once.
+        """A trio task checks for lost members and replaces them. It parks here between checks.
+        Waking that task triggers a check at once.
         """
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
-        """A peer that this member, while it leads, should make a voter even if the group is
-        full.
+        """A peer to add as a voter even if the group is full. This applies only while this member
+        leads.
         """
         self._enlister = enlister
         self._hooks = hooks
@@ -222,7 +223,7 @@ class Replica:
 
     @property
     def standing_branch(self) -> Branch:
-        """`branch` in the form in which it is presented to other peers.
+        """The version of `branch` that is shown to other peers.
 
         A new branch is provisional, and its output is held back until the branch is confirmed. For
         a confirmed branch, the field `shown` is updated to say that the output may be shown.

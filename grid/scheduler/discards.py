@@ -28,9 +28,8 @@ def discard_everywhere(
 
     `freed` maps each blob to the tasks that stored it. The job's input files are never deleted.
 
-    Each deletion is recorded in the job's replicated log. Without that record, a peer that takes
-    over as leader would assume that the blobs were lost, and would rerun the tasks that stored
-    them.
+    Each deletion is recorded in the job's replicated log. Without that record, a new leader would
+    assume that the blobs were lost. It would then rerun the tasks that stored them.
     """
     holders = copies.discard(freed) if copies is not None else {blob: [] for blob in freed}
     if helpers is not None:

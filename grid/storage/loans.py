@@ -1,8 +1,8 @@
 """Makes blobs readable for a job that runs in a sandbox.
 
 A blob is a file named by the hash of its content. The peer's blob store holds the blobs of all
-jobs, so the sandbox hides it. When a job requests a blob, the peer lends it: it creates a hard link
-to the store's file in a folder that the job can see.
+jobs, so the sandbox hides it. When a job requests a blob, the peer lends the blob as a hard link.
+The link is in a folder that the job can see.
 
 That folder is mounted read-only in the sandbox, and Linux does not allow a hard link from one mount
 to another. A job therefore sees only the blobs that it has requested, and cannot change any of
@@ -26,13 +26,13 @@ import trio
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
-"""The maximum number of links that `Loans.name` keeps for one job at a time. These extra links give
-lent blobs the file names that the job asks for. Beyond the limit, the job's processes create
-symbolic links themselves.
+"""The maximum number of links that `Loans.name` keeps for one job at a time. Each of these extra
+links lets the job see a lent blob under a file name of its choice. Beyond the limit, the job's
+processes create symbolic links themselves.
 """
 CHECKS_PER_LOAN: Final = 2
-"""The number of older loans that are checked whenever a blob is lent. A loan whose blob has been
-deleted is ended, so that such loans cannot pile up.
+"""The number of older loans that are checked whenever a blob is lent. A loan is ended if its blob
+has been deleted, so that such loans cannot pile up.
 """
 
 
@@ -46,9 +46,9 @@ class _Loan:
 class Loans:
     """The blobs that are lent to one job, as hard links in `folder`.
 
-    Adding or removing a link changes a file's ctime, which the `grid://` file system would take for
-    a sign of damage. After each change, `relinked` is therefore called with the blob's name and the
-    old and new ctime in nanoseconds.
+    Adding or removing a link changes a file's ctime, which the `grid://` file system would mistake
+    for damage. After each change, `relinked` is therefore called with the blob's name and the old
+    and new ctime in nanoseconds.
     """
 
     def __init__(self, folder: Path, relinked: Callable[[bytes, int, int], None]) -> None:
@@ -85,8 +85,8 @@ class Loans:
         return path
 
     async def answer(self, ask: Callable[[bytes], Awaitable[str]], request: bytes) -> str:
-        """Forward a request about `grid://` to `ask`, and return the answer. For a read, lend the
-        file in the answer and return the lent path instead.
+        """Forward a request about `grid://` to `ask`, and return the answer. The answer to a read
+        names a file. That file is lent, and the lent path replaces it in the answer.
         """
         answer = await ask(request)
         if isinstance(file_requests.decoder.decode(request), file_requests.Read) and (
@@ -96,8 +96,8 @@ class Loans:
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
-        """Create another link to a lent blob with the file name `name`, and return its path. Raises
-        ValueError or OSError.
+        """Create a link called `name` to a lent blob, and return the link's path. Raises ValueError
+        or OSError.
         """
         loan = self._loans.get(blob)
         if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:

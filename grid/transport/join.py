@@ -38,10 +38,10 @@ from grid.transport.hello import JOIN, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 
 FINAL_CODES = ("expired", "used", "withdrawn")
-"""The refusals that every member would repeat, so that trying another address is pointless.
+"""Every member would repeat these refusals, so trying another address is pointless.
 
-The code "unknown", which means that a member has never heard of the invite, is not among them.
-Another member may know the invite.
+The code "unknown" means that one member has never heard of the invite. It is not final, because
+another member may know the invite.
 """
 
 
@@ -58,8 +58,8 @@ async def join(
     """Join the grid with `invite`, under the machine name `name`. Raises JoinError.
 
     Return the new membership and some members' addresses, starting with the member that admitted
-    this machine. `now_s` is the Unix time. On success, `keep` is called with the statements about
-    the grid's membership that the member sent.
+    this machine. `now_s` is the Unix time. On success, `keep` is called with a `Roster`. It holds
+    the signed membership statements that the admitting member sent.
 
     Each address can take up to `CONNECT_S` to connect, `HANDSHAKE_S` for the handshake and
     `ADMIT_S` to answer. Overloaded members are retried for up to `JOIN_AGAIN_S`.

@@ -21,8 +21,8 @@ from grid.ipc import wire
 from grid.ipc.segment_hints import Record
 
 UNREAD_MAX = 16
-"""The maximum number of finished stages with unread results that are kept, so that their errors can
-be reported when the script ends.
+"""A finished stage is kept if its results are unread, so that its errors can be reported at exit.
+This is the maximum number of such stages.
 """
 
 
@@ -74,14 +74,14 @@ class OpenStages:
 
     def __init__(self, recorded_cuts: Record) -> None:
         self.lock = threading.RLock()
-        """The lock of this table. It also guards `Session.error`, so that a stage that opens while
-        the session fails is either refused or notified of the failure.
+        """The lock of this table. It also guards `Session.error`. If a stage opens while the
+        session fails, the stage is therefore either refused or notified.
         """
         self.by_number: dict[int, Stage] = {}
         self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
         """All `MapStage` objects that are still referenced, including finished maps."""
         self.recorded_cuts = recorded_cuts
-        """The sizes of the batches into which an earlier run of the script divided its maps."""
+        """The batch sizes that an earlier run of the script used for its maps."""
         self.count = 0
         """The number that the next stage will get."""
         self._unread: list[Stage] = []
@@ -111,19 +111,17 @@ class OpenStages:
             self.by_number.pop(stage.number, None)
 
     def remember(self, stage: Stage, files: bool) -> None:
-        """Keep a finished stage whose results are unread, so that `finish_some` can report its
-        errors.
+        """Keep a finished stage with unread results, so that `finish_some` can report its errors.
 
-        At most `UNREAD_MAX` stages are kept for that purpose. If `files` is true, the stage's tasks
-        have produced files or printed text that must still be written, so the stage is kept
-        regardless of the limit.
+        At most `UNREAD_MAX` stages are kept for that purpose. `files` is true if the tasks' files
+        or printed text must still be written. Such a stage is kept regardless of the limit.
         """
         with self.lock:
             if files or len(self._unread) < UNREAD_MAX:
                 self._unread.append(stage)
 
     def forget_read(self) -> None:
-        """Drop the stages kept by `remember` whose results the caller has since begun to read."""
+        """Drop each stage that `remember` kept, if the caller has begun to read its results."""
         with self.lock:
             self._unread = [stage for stage in self._unread if not stage.reading]
 
@@ -131,8 +129,8 @@ class OpenStages:
         """Finish all open stages and those kept by `remember`. Return whether there were any."""
         with self.lock:
             stages, self._unread = [*self._unread, *self.by_number.values()], []
-        # Finishing a partly read map cancels it. Finish such maps first, so that the workers that
-        # they occupy become free for the other stages.
+        # Finishing a partly read map cancels it. Finish such maps first, to free their workers for
+        # the other stages.
         for stage in sorted(stages, key=lambda stage: not stage.reading):
             stage.finish()
         return bool(stages)

@@ -1,4 +1,4 @@
-"""Frees a worker's slot while its task waits for calls that the task itself has made.
+"""Frees a worker's slot while its task waits for nested calls, which the task itself has made.
 
 A peer (the grid's daemon) runs as many tasks at a time as it has slots. A task may call `grid.map`
 or `grid.submit` and wait for the results. If all running tasks did that and kept their slots, the

@@ -50,9 +50,7 @@ _PICKLING_ERRORS = (
 
 
 class _State(threading.local):
-    """The names of the blobs that were passed to `note_ref` while this thread pickled its current
-    value.
-    """
+    """Collects the blob names that `note_ref` receives while this thread pickles one value."""
 
     def __init__(self) -> None:
         self.refs: list[str] = []
@@ -60,8 +58,9 @@ class _State(threading.local):
 
 _state = _State()
 holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""The live objects in this process that refer to a stored blob, by their `id`. When the script
-saves a checkpoint, the blobs of these objects are kept, because the script may still use them.
+"""This process's live objects that refer to a stored blob. Each is keyed by its `id`. When the
+script saves a checkpoint, the blobs of these objects are kept, because the script may still use
+them.
 """
 
 
@@ -98,7 +97,7 @@ def note_read(
 
 
 class Pickled:
-    """A pickled value that needs more than a single bytes object to describe it.
+    """A pickled value for which a single bytes object is not enough.
 
     `parts` are the consecutive pieces of the pickle, and `buffers` are its out-of-band buffers.
     `refs` names the blobs that the value needs, and `classes` holds the keys of its classes in the
@@ -158,7 +157,7 @@ class _PlainPickler(pickle.Pickler):
 
 
 def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:
-    """Pickle one value, and add the script's classes that it uses to `table`.
+    """Pickle one value. If it uses classes that the script defines, add them to `table`.
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
     classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that holds long strings, to

@@ -170,7 +170,7 @@ class Session:
             self.wait(callbacks.changed, lambda: callbacks.ended >= queued)
 
     def until_quiet(self, step: Callable[[], object]) -> None:
-        """Repeat `step`, which waits for calls, until nothing is left that could make more calls.
+        """Repeat `step` until nothing can make more calls. `step` must wait for the pending calls.
 
         Callbacks can make more calls, and so can executors that have unsent calls. `step` may also
         ask for another round by returning true.
@@ -288,7 +288,7 @@ class Session:
     def finish(self) -> None:
         """Wait for all stages, as at the end of a script, and drop the results that are unread.
 
-        Unread errors are reported on stderr. Output of tasks that has not been shown yet is written
+        Unread errors are reported on stderr. Any task output that has not been shown yet is written
         to stdout. Raises GridError if the session failed before the stages ended, unless the script
         has already seen that error.
         """
@@ -327,7 +327,7 @@ class Session:
     def release(self) -> None:
         """Drop the grid's references to the script's objects. Call this at exit, after `close`.
 
-        Python never frees objects that a daemon thread or one of the grid's hooks refers to.
+        Python never frees an object while a daemon thread or one of the grid's hooks refers to it.
         Without this step, files in the script's globals would not be flushed and closed, and
         finalizers would not run.
         """

@@ -1,9 +1,9 @@
-"""Writes the text that tasks printed to the stdout of the process that called them.
+"""Shows the printed text of tasks on the calling process's stdout.
 
-A worker captures a task's stdout and sends it with the task's result, together with the files that
-the task wrote. Both are `Change` objects, and printed text is a change without a file name. This
-module keeps the text and passes the files on to `grid.api.folders`. A task is identified by a
-`Key`: the number of the `map` or `submit` call, and the task's index in it.
+A worker captures a task's stdout and sends it with the task's result. It also sends the files that
+the task wrote. Text and files both arrive as `Change` objects. A change without a file name is
+printed text. This module keeps the text and passes the files on to `grid.api.folders`. A task is
+identified by a `Key`: the number of the `map` or `submit` call, and the task's index in it.
 
 - The text is written just before the caller gets the result, as if the function had run locally.
 - The text of unread results is written when the script ends, in the order of the calls.

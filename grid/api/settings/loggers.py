@@ -37,7 +37,7 @@ _PLAIN = (logging.NOTSET, True, False, (), ())
 """The tuple of a logger that has not been configured."""
 
 _LIVE = ("lock", "stream", "emit")
-"""The attributes of a handler that are valid only in its own process, and so are not sent."""
+"""These attributes of a handler are valid only in its own process, so they are not sent."""
 
 
 def read_logging() -> Logging:
@@ -77,7 +77,7 @@ def apply_logging(value: Logging) -> None:
 
 
 def pack_logging(value: Logging, _base: Any) -> Logging:
-    """Return the configuration in a form whose handlers are rebuilt when it is unpickled."""
+    """Return a picklable form of the configuration. Unpickling it rebuilds the handlers."""
     disable, captures, loggers = value
     packed = {
         id(handler): _pack_handler(handler)

@@ -2,7 +2,7 @@
 
 A setting is a piece of global state, such as the environment variables, the working directory or
 numpy's print options. `TABLE` lists them all. Each process records a baseline of its settings when
-it starts. A caller sends the settings that differ from its baseline with each function. A worker
+it starts. With each function, a caller sends the settings that differ from its baseline. A worker
 applies them before it runs the function, and again after any task that has changed them.
 
 The check for changes runs at every submit, so it must take no more than about a microsecond.
@@ -103,13 +103,15 @@ class Process:
         self._table = dict(TABLE)
         self._versions = dict.fromkeys(TABLE, 0)
         self._setters = {path: name for name, setting in TABLE.items() for path in setting.setters}
-        """Maps the dotted name of each setter that isn't patched yet to the name of its setting."""
+        """The setters that aren't patched yet. Each setter's dotted name maps to its setting's
+        name.
+        """
         self._sampled = [name for name, setting in TABLE.items() if setting.sampled]
         self._modules = 0
         """The size of `sys.modules` when `_watch` last looked for setters to patch."""
         self._assigned: frozenset[str] = frozenset()
-        """The names of the variables whose attributes the script assigns, such as `a` in `a.b = 1`.
-        No setter reports such an assignment, so the attributes are polled.
+        """The variable names in the script's attribute assignments, such as `a` in `a.b = 1`. No
+        setter reports such an assignment, so the attributes are polled.
         """
         self._assigns_imported = False
         """True if the script imports one of the `_assigned` names, perhaps inside a function."""
@@ -148,11 +150,11 @@ class Process:
         self._base, self._target, seen.state = dict(seen.values), dict(seen.values), None
 
     def begin_elsewhere(self) -> None:
-        """Record the baseline in a process whose workers inherit nothing, as under `grid.connect`.
+        """Record the baseline when workers inherit nothing from this process, as under
+        `grid.connect`.
 
         The workers' defaults are unknown, so most settings are always sent. The environment
-        variables are an exception: they are compared with the environment with which this process
-        started.
+        variables are an exception: they are compared with this process's initial environment.
         """
         self.begin()
         self._base |= dict.fromkeys(
@@ -275,11 +277,11 @@ class Process:
             self._changes = self._refresh().changes
 
     def adopt(self) -> None:
-        """Add the settings that imports have changed to the baseline, so that `restore` doesn't
-        undo those changes.
+        """Update the baseline after imports have changed settings, so that `restore` keeps the
+        changes.
 
-        A setting is skipped if the task's caller has sent a value for it, or if the script had
-        changed it before this process started.
+        A setting is skipped if the task's caller has sent a value for it. It is also skipped if the
+        script had changed it before this process started.
         """
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
@@ -333,7 +335,7 @@ class Process:
             seen.changes += 1
 
     def _dump(self, packed: dict[str, Any]) -> bytes:
-        """Pickle the settings in two parts, so that `_load` can apply the system's settings
+        """Pickle the operating system's settings separately, so that `_load` can apply them
         first.
         """
         system = {
@@ -349,6 +351,7 @@ class Process:
         try:
             return cloud_dumps(packed)
         except Exception:
+            # `can_send` completes this sentence with "can't be sent" and the error.
             warning = "tasks run without this process's {}, which"
             return cloud_dumps(
                 {
@@ -361,7 +364,9 @@ class Process:
     # ---- changing ----
 
     def _load(self, data: bytes, base: dict[str, Any]) -> dict[str, Any]:
-        """Return the settings in a result of `_dump`, and apply the operating system's settings.
+        """Unpickle `data`, a result of `_dump`, and return all its settings.
+
+        The operating system's settings are also applied at once.
 
         Unpickling the other settings may import libraries, for their warning categories and logging
         handlers. The system's settings must be in place by then. The libraries have to be on

@@ -1,7 +1,7 @@
 """Takes the items of a `grid.map` from its iterables and adds them to the map's `MapStage`.
 
-The stage pickles the items into segments, each of which holds the arguments of consecutive tasks,
-and sends them to the peer (the grid's daemon). The input may be endless or may block, so it is read
+The stage pickles the items into segments and sends them to the peer (the grid's daemon). A segment
+holds the arguments of consecutive tasks. The input may be endless or may block, so it is read
 gradually and with bounded memory:
 
 - Built-in collections and NumPy arrays can't block. The calling thread feeds them for up to
@@ -9,8 +9,8 @@ gradually and with bounded memory:
   thread from the start.
 - An iterator may yield the same object repeatedly and change it in between. Each item is therefore
   pickled before the next is requested. Only numbers, which can't change, are pickled in batches.
-- Feeding pauses when the peer asks for that, or when the caller has begun to read results and is
-  more than `AHEAD_TASKS_MAX` tasks behind.
+- Feeding pauses at the peer's request. Once the caller has begun to read results, feeding also
+  pauses if the caller falls more than `AHEAD_TASKS_MAX` tasks behind.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ CALLER_S = 0.005
 time, and so avoids the 0.1 ms that starting a thread costs.
 """
 AHEAD_TASKS_MAX = 1 << 18
-"""The largest number of tasks that have been sent but whose results the caller hasn't read. Without
-a limit, an endless input would fill the peer's disk.
+"""The maximum number of outstanding tasks. A task is outstanding from when it is sent until the
+caller reads its result. Without a limit, an endless input would fill the peer's disk.
 """
 FIRST_BUDGET = 1
 """The size of the first batch of numbers from an iterator. It is small so that work starts at once.
@@ -97,7 +97,10 @@ def _close(stage: MapStage, error: BaseException) -> None:
 
 
 def _as_sequence(iterable: Any) -> Sequence[Any] | None:
-    """Return the input as a sequence whose slicing can't block or run user code, or else None."""
+    """Return the input as a sequence, or None if it is unsuitable.
+
+    Slicing the returned sequence never blocks or runs user code.
+    """
     kind = type(iterable)
     if kind is list or kind is tuple or kind is range:
         return iterable  # type: ignore[no-any-return]
@@ -171,8 +174,8 @@ def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
     """Return whether `chunk` can be pickled at once, as a segment of its own.
 
     The chunk must hold only numbers. Sending it this way ends the current segment early. A script
-    that is run again after a failure must reproduce the segments of its earlier run. In such a run,
-    this is therefore allowed only if the previous item completed a segment (`stage.full`).
+    that is run again after a failure must reproduce the segments of its earlier run. A rerun
+    therefore allows this only directly after a complete segment (`stage.full`).
     """
     return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
 

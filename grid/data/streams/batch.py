@@ -1,4 +1,4 @@
-"""The batch of records that a stream's source (files, Kafka or TCP) returns from each read."""
+"""The batch of records that one read of a stream returns. The source may be files, Kafka or TCP."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ other tasks from running.
 class Batch(NamedTuple):
     """The records that one read found.
 
-    A partition is a part of the source whose records are in order, such as one file of a folder or
-    one partition of a Kafka topic.
+    Records are in order within each partition of the source. A partition is, for example, one file
+    of a folder or one partition of a Kafka topic.
     """
 
     records: dict[Hashable, list[bytes]]

@@ -36,7 +36,7 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 POLL_S: Final = 0.1
 FINGERPRINT_BYTES: Final = 1 << 10
-"""The number of bytes that a fingerprint hashes at each end of the part that has been read."""
+"""A fingerprint hashes this many bytes from the start, and this many before the read offset."""
 ROTATED: Final = re.compile(r"[.-]\d[\d._-]*$")
 """The suffixes that logrotate and Python's `logging` add to the name of a rotated file."""
 COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
@@ -152,9 +152,8 @@ def _read_all(
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
     # The first read returns no lines and only records which files exist. Its result is therefore
-    # small enough to be kept in the job's replicated log. A script that is restarted after a
-    # failure gets that recorded result, so it begins with the same files even if they have been
-    # rotated since.
+    # small enough to be kept in the job's replicated log. A restarted script gets that recorded
+    # result. It thus begins with the same files, even if they have been rotated since.
     room = 0 if before is None else BATCH_BYTES
     for path, offset in offsets.items():
         status = listed[path]

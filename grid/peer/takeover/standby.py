@@ -1,11 +1,11 @@
-"""Waits, for `grid submit -d`, until another machine has shown that it could take a job over.
+"""Makes `grid submit -d` wait until another machine has shown that it could take a job over.
 
 A user who submits a job with `-d` may switch the machine off as soon as the command returns. Copies
 of the job's log and files don't make that safe. A machine with such copies might still lack the
 job's version of Python, or be unable to install the job's packages. The job would then stall until
 the submitting machine is back.
 
-Only a voter, which is a voting member of the job's Raft group, can become the job's leader and run
+A voter is a voting member of the job's Raft group. Only a voter can become the job's leader and run
 its script. This module therefore asks other machines to prepare the job (see `successors.py`) until
 another voter reports that it is ready.
 """
@@ -48,8 +48,8 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             if search.ready_voters:
                 note_startable(replica)
                 return "", []
-            # Even if no candidate is left, wait until the job has started on this machine, so that
-            # the user sees the error if the job fails to start.
+            # Even if no candidate is left, wait until the job has started on this machine. If the
+            # start fails, the user then sees the error.
             if search.is_exhausted and held.state == RUNNING:
                 break
             await search.pause()
@@ -66,8 +66,9 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
 
 
 def _observed(candidates: Candidates, replica: Replica, peer: PeerId) -> Prepared | None:
-    """Infer the readiness of a peer whose release is too old to report it. Return None if the
-    readiness is unknown.
+    """Infer whether a peer is ready, or return None if that is unknown.
+
+    This is for peers of an older release, which can't be asked.
 
     A peer that is running the job's script or its tasks is ready. For any other peer, the answer is
     inferred from the job's log.

@@ -5,7 +5,7 @@ A stage consists of the tasks of one `map` call, or of the submitted calls of on
 updates the records, and the scheduler reads them. This module does no I/O.
 
 A stage can have millions of tasks, so it is stored as ranges of task numbers in tables of integers.
-`Segments` holds the arguments, where a segment is the pickled arguments of consecutive tasks.
+`Segments` holds the arguments. One segment contains the pickled arguments of consecutive tasks.
 `Results` holds the results. Large data lives in blobs, which are files named by their hash. The
 tables refer to blobs and peers by small numbers, which the job's `Names` assigns.
 
@@ -81,8 +81,8 @@ class Names:
     A blob is listed with its size and the peers that held it. Copies of a `StageRecord` can share
     this object, because existing numbers normally never change. The exception is a checkpoint (a
     saved state of the script), which removes unused blobs from this object. The removal can't
-    affect those copies, because they are used only during a replay, and a checkpoint ends the
-    replay.
+    affect the copies of a `StageRecord`. They are used only during a replay, and a checkpoint ends
+    the replay.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
@@ -116,7 +116,7 @@ class Names:
         self._peer_numbers = {key: number for number, key in enumerate(self.peers)}
 
     def where(self, blob: int, offset: int, size: int, payload: bytes | None) -> Where:
-        """Return the location that a row's values describe. This is the inverse of `place`."""
+        """Convert a row's values to a location. This is the inverse of `place`."""
         if blob == NOWHERE:
             return payload
         name, blob_size, peers = self.blobs[blob]

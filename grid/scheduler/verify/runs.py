@@ -3,8 +3,8 @@
 Each run of a task becomes a vote for the hash of its result. Once the votes have decided which
 result is right, the winning vote is converted back into a result for the scheduler. The job's
 leader (the peer that runs the script) computes each hash itself, from the very bytes that it will
-deliver to the script. The peer that ran the tasks has signed its own hashes in a *receipt*, and
-those hashes must match the ones that the leader computes.
+deliver to the script. The peer that ran the tasks has signed its own hashes in a *receipt*. Those
+hashes must match the leader's.
 
 The only I/O in this module is reading results that are stored in files.
 """
@@ -44,8 +44,8 @@ class Run(NamedTuple):
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
     """Return the vote for a successful run.
 
-    The worker has set flags in the result that say which machine-dependent inputs the task used,
-    such as the clock. These flags are copied into the vote.
+    A task may use machine-dependent inputs, such as the clock. The worker records such uses as
+    flags in the result. These flags are copied into the vote.
     """
     flags = result_hashes.flags_of(run.body)
     return Vote(

@@ -1,8 +1,8 @@
 """Unpickles the functions and arguments of a worker's tasks, and caches them for later tasks.
 
 A worker receives tasks in bundles (`wire.Run` messages). Each bundle names a function that the
-daemon has sent before, and comes with a segment, which holds the pickled arguments of consecutive
-tasks. A bundle may cover only a part of its segment.
+daemon has sent before. It also comes with a segment, which holds the pickled arguments of
+consecutive tasks. A bundle may cover only a part of its segment.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _USED: Final = object()
 
 
 class LoadedFunction:
-    """An unpickled function, with the settings of the script's process that it must run under."""
+    """An unpickled function. It must run under `states`, the settings of the script's process."""
 
     __slots__ = ("function", "guard", "states")
 

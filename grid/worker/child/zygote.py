@@ -12,8 +12,8 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
 - The zygote also records which files its workers open for appending (see `grid.platform.appends`).
-  A worker that opens such a file is paused until the zygote has recorded it, so the zygote must
-  never block for long.
+  A worker that opens such a file is paused until the zygote has recorded the file. The zygote must
+  therefore never block for long.
 """
 
 from __future__ import annotations

@@ -183,8 +183,9 @@ class WorkerPool:
     async def _recount(self, child: Child) -> None:
         """Measure a worker exactly, and kill it if it is still over its limit.
 
-        The quick measurement in `_watch_memory` counts a page of memory once for each of the
-        worker's processes that shares it. This slow measurement counts the page only once.
+        A worker and its subprocesses may share a page of memory. The quick measurement in
+        `_watch_memory` counts that page once per process. This slow measurement counts the page
+        only once.
         """
 
         # Measure twice, because a new subprocess appears for a moment to use all of its parent's
@@ -460,12 +461,13 @@ def with_root(setup: wire.Setup, name: str) -> wire.Setup:
 async def _open_child(
     role: str, fds: Mapping[str, int]
 ) -> AsyncIterator[tuple[Child, dict[str, int], list[int]]]:
-    """Create a child's socket. For a worker, also create its stderr pipe and the shared memory cell
-    in which it reports its progress.
+    """Create a child's socket.
+
+    A worker also gets a stderr pipe, and a cell of shared memory for reporting its progress.
 
     Yield the `Child`, the descriptors to pass to the process, and a list with the pipe's read end.
     On exit, this function closes the daemon's copies of the descriptors that it created for the
-    process, and any pipe that is still in the list.
+    child. It also closes any pipe that is still in the list.
     """
     ours, theirs = socket.socketpair()
     for end in (ours, theirs):

@@ -3,9 +3,8 @@ sandbox.
 
 Namespaces provide most of a job's isolation. The filter blocks three more kinds of system call:
 
-- calls that reach things which namespaces don't separate, such as keyrings, vsock and the terminal;
-- calls that would hide a job's use of memory or disk from the daemon, which measures it
-  periodically;
+- calls that reach resources outside any namespace, such as keyrings, vsock and the terminal;
+- calls that would hide a job's memory or disk use from the daemon's periodic measurements;
 - calls into the parts of the kernel where most exploits begin.
 
 A refused call returns an error, so that libraries can fall back to another method. Only a call that
@@ -21,8 +20,8 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 ARCHITECTURES: Final = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}
-"""The AUDIT_ARCH_* value of each supported machine. The tables below give each system call's
-numbers in this order, with None where an architecture lacks the call.
+"""The AUDIT_ARCH_* value of each supported machine. The tables below give each system call's number
+on each architecture, in this order. None means that the architecture lacks the call.
 """
 NUMBER_MAX: Final = 466
 """The number of the last system call in Linux 6.13. Newer calls and x32 calls fail with ENOSYS."""
@@ -79,8 +78,8 @@ _IGNORED: Final = 0
 
 
 class _If(NamedTuple):
-    """A condition on the lower 32 bits of an argument. The kernel ignores the upper bits of the
-    arguments that are tested here.
+    """A condition on the lower 32 bits of an argument. For the arguments that we test, the kernel
+    ignores the upper bits.
     """
 
     argument: int
@@ -96,7 +95,7 @@ def _none_of(argument: int, *values: int) -> list[_If]:
 def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
     """Yield rules of the form (system call, error number, conditions).
 
-    A call fails with the error of the first rule whose conditions all hold.
+    A rule matches if all its conditions hold. The first matching rule determines the call's error.
     """
     # A setuid or setgid program in a shared folder would give any user the daemon's rights.
     bits = _SETUID | (_SETGID if shares else 0)
@@ -111,9 +110,10 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
         "mknod": 1,
         "mknodat": 2,
     }.items():
-        # A program that copies a folder with the setgid bit calls chmod to set that bit on the
-        # copy, and must not get an error. A filter can't tell folders from files, so it can't allow
-        # the chmod just for folders. Instead, the call reports success without doing anything.
+        # A folder may have the setgid bit. A program that copies the folder then sets that bit with
+        # chmod, and must not get an error. A filter can't tell folders from files, so it can't
+        # allow the chmod just for folders. Instead, the call reports success without doing
+        # anything.
         if shares and "chmod" in name:
             wanted = {_SETUID: False, _SETGID: True, _GROUP_ENTERS: True}
             yield name, _IGNORED, [_If(mode, _ANY_BIT, bit, holds) for bit, holds in wanted.items()]

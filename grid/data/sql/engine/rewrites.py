@@ -40,7 +40,7 @@ def corrected(text: str, frame: Any, frame_of: Callable[[str], Any], huge: Colle
     """Return the query `text` after applying the workarounds that depend on the query's plan.
 
     `frame` is the query's `DataFrame`, and `frame_of` parses another query. `huge` names the
-    columns whose sums may not fit into 64 bits. Raises SqlError if the query can't be corrected.
+    columns whose sums might exceed 64 bits. Raises SqlError if the query can't be corrected.
     """
     words = tokens(text + "\n;")
     # DataFusion accepts a bare `FROM table`, but selects no columns for it.
@@ -137,7 +137,7 @@ def _set_comparisons(
     1. `x IN (subquery)` may be null rather than false, which matters under a NOT, for example.
        DataFusion gets this right only if it plans an anti join on a single key. In other cases we
        write `= ANY` or `<> ALL`, which are slower but handle nulls correctly.
-    2. In `x = ANY (SELECT x ...)`, DataFusion takes the left `x` for the subquery's column. We
+    2. In `x = ANY (SELECT x ...)`, DataFusion mistakes the left `x` for the subquery's column. We
        therefore rename the subquery's column. A correlated subquery can't be planned after that
        renaming, so the edit is kept only if `is_valid` accepts it.
     """
@@ -203,7 +203,7 @@ def _where_null_is_not_false(keys: list[str], ends: dict[int, int]) -> Iterator[
 
 
 def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
-    """Yield edits that hide constants from the optimizer where an outer join can make them null.
+    """Yield edits that hide a constant from the optimizer if an outer join can make it null.
 
     DataFusion treats a constant column as already sorted, even after an outer join has added nulls
     to it. Sorts, windows and groups then go wrong. Wrapping the literal in `CASE WHEN random() >=
@@ -238,12 +238,14 @@ def _outer_constants(words: list[Token], frame: Any) -> Iterator[Edit]:
 def _padded_constants(
     plan: Any, keys: set[str], padded: frozenset[str] = frozenset()
 ) -> Iterator[str]:
-    """Yield the columns that may be constant before an outer join, and by which the join's output
-    is sorted, windowed or grouped.
+    """Yield the columns that DataFusion may wrongly treat as constant after an outer join.
+
+    A column qualifies if it might be constant before the join. The query must also sort, window or
+    group by it after the join.
 
     The function walks down the logical `plan`, from the final operator towards the tables. `keys`
-    has the words in all sorts, windows and groups above the current operator. `padded` is the
-    subset of `keys` that an outer join can fill with nulls on the way up from the current operator.
+    has the words in all sorts, windows and groups above the current operator. `padded` has those
+    keys that an outer join above the current operator can fill with nulls.
 
     A column may be constant if it is assigned a literal or compared with a literal. Even `<` and
     `>` count, because DataFusion knows each file's minimum and maximum, and may deduce that only
