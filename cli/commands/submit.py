@@ -45,8 +45,8 @@ ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
     "Output",
 )
 WAKE_S = 0.2
-"""The polling interval while waiting for stdin. Python would not notice a Ctrl-C that arrives just
-before a blocking read until that read returns, so the wait needs a timeout.
+"""The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
+Python would not notice it until that read returns, so the wait needs a timeout.
 """
 SEED_MAX = (1 << 63) - 1
 READS_STDIN = re.compile(
@@ -354,7 +354,8 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
     stdout, and all messages go to stderr.
     """
     submitted = warning = ""
-    # The first and the latest progress sample, each a time and the number of bytes still to copy.
+    # This holds the first and the latest progress sample. Each is a pair (time, bytes still to
+    # copy).
     samples: list[tuple[float, int]] = []
     try:
         for name, data, _body in stream:

@@ -32,16 +32,16 @@ from grid.filesystem.peers import NoAnswer, Peers
 from grid.protocol.signed import Signed
 
 WAIT_S: Final = 90.0
-"""The maximum time to wait for a leader. It is several times what the surviving replicas need to
-form a new group after they have lost their majority.
+"""The maximum time to wait for a leader. If the replicas lose their majority, the survivors form a
+new group. This limit is several times as long as that takes.
 """
 ELECTION_WAIT_S: Final = 10.0
 """The time that a query waits for an election before it accepts a stale answer. It is also the time
 after which a request fails if no replica is reachable at all.
 """
 RETRY_S: Final = 0.05
-"""The amount by which the pause between attempts grows. Each attempt surveys all peers, so attempts
-must not stay frequent.
+"""The pause between attempts grows by this amount each time. Each attempt surveys all peers, so the
+attempts must slow down.
 """
 RETRY_S_MAX: Final = 0.5
 """The longest pause between attempts."""
@@ -154,10 +154,11 @@ class CatalogueClient:
     async def _search(self, patient: bool) -> bool:
         """Survey the peers to find the leader, or else a replica that can give stale answers.
 
-        If `patient` is set and enough replicas are reachable to elect a leader, no replica is
-        chosen for stale answers, so that the caller waits for the election. Returns False if no
-        peer has heard of a catalogue. Raises OSError if no replica is reachable and `patient` is
-        not set.
+        If `patient` is set, the caller prefers to wait for an election. No replica is then chosen
+        for stale answers while enough replicas are reachable to elect a leader.
+
+        Returns False if no peer has heard of a catalogue. Raises OSError if no replica is reachable
+        and `patient` is not set.
         """
         statuses = await self._peers.survey()
         reported = [status.standing for status in statuses.values() if status.standing]

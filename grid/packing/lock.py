@@ -91,7 +91,7 @@ def requirements(script: Path, texts: Iterable[str]) -> list[Requirement]:
 def resolve(
     wanted: list[Requirement], python: str, cache: Path | None = None, *, complete: bool = False
 ) -> str:
-    """Return the text of the lock file for `wanted`, on a Python version such as "3.12" (`python`).
+    """Return the text of the lock file for `wanted`. `python` is a Python version such as "3.12".
 
     If `complete` is true, `wanted` already lists every package to install, so dependencies are not
     added. Raises PackError if the requirements can't be resolved.

@@ -1,10 +1,10 @@
 """Keeps a peer from evicting the files that a damaged job refers to.
 
-When the peer (the grid's daemon) can't read something in its home (its data folder), such as a
-job's folder, it keeps that data so that a person can repair it (see `grid.replication.aside`). A
-job's inputs and results are not in the job's folder, however. They are blobs: files in the peer's
-store that are named by their hashes. The store may evict any blob that is not pinned (marked as in
-use), and an unreadable job can't pin its blobs.
+The peer (the grid's daemon) stores its data in a folder called its home. Some of that data, such as
+a job's folder, may become unreadable. The peer keeps unreadable data so that a person can repair it
+(see `grid.replication.aside`). A job's inputs and results are not in the job's folder, however.
+They are blobs: files in the peer's store that are named by their hashes. The store may evict any
+blob that is not pinned (marked as in use), and an unreadable job can't pin its blobs.
 
 Since the data can't be decoded, this module scans its raw bytes, as a conservative garbage
 collector does. If a byte sequence looks like the id of a stored blob, that blob is pinned.

@@ -1,16 +1,16 @@
 """The helper process that runs a script's tasks when the script is started as `python job.py`.
 
 This "embedded grid" has the same scheduler and workers as a real grid, but it uses only this
-machine and needs no daemon or network. The script's own process is called the driver. It starts
-this module as `python -P -m grid.peer.embedded --fd N`, where N is a socket to the driver, and
-writes a JSON description of itself (the `origin`) to this process's stdin.
+machine and needs no daemon or network. The script's own process is called the driver. The driver
+starts this module as `python -P -m grid.peer.embedded --fd N`, where N is a socket to the driver.
+The driver then writes a JSON description of itself (the `origin`) to this process's stdin.
 `grid.api.session.launch` describes that protocol.
 
 - This module must import neither the DHT's network code nor the transport.
 - All its files are in one temporary folder, which is removed at the end.
 - The process exits when the socket to the driver closes.
-- The options in the script's header (its `# /// script` comment) that control how tasks run also
-  apply here. Tags are ignored, because there is only one machine to choose.
+- The script's header (its `# /// script` comment) can set options for running tasks. Those options
+  also apply here. Tags are ignored, because there is only one machine to choose.
 """
 
 from __future__ import annotations

@@ -67,7 +67,9 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     ancestors: tuple[bytes, ...] = ()
     """The names of the branch's ancestors, from the root to the parent."""
     base_epoch: int = 0
-    """The epoch of the parent's newest announcement that was known when this branch was opened."""
+    """The epoch of the parent's newest known announcement, at the time when this branch was
+    opened.
+    """
     base_version: int = 0
     """The version of the announcement that `base_epoch` refers to."""
     bases: tuple[tuple[int, int], ...] = ()
@@ -94,8 +96,8 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         return bases[at] if len(bases) == len(self.ancestors) else bases[-1]
 
     def lacks(self, ancestor: bytes, term: int, index: int) -> bool:
-        """Return whether this history split off from `ancestor` before the ancestor's log entry
-        (term, index), and therefore lacks that entry.
+        """Return whether this history lacks the log entry (term, index) of `ancestor`. That is the
+        case if the history split off from `ancestor` before that entry.
         """
         names = (*self.ancestors, self.name)
         if ancestor not in self.ancestors:
@@ -123,7 +125,8 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
 
 
 def _rank(term: int, index: int) -> bytes:
-    """Return the name prefix of a branch that is based on a log ending at (term, index).
+    """Return the prefix of a branch's name. (term, index) is the last log entry that the branch
+    copied.
 
     The numbers are inverted, so that a more up-to-date log gives a lower name.
     """

@@ -4,10 +4,10 @@ The leader is the peer that runs the job's script, and an epoch is one numbered 
 Tasks are numbered within a stage, such as one call of `grid.map`. There are three statements:
 
 - A `Declaration`, signed by the leader, gives a stage's function and options.
-- A `Grant`, signed by a peer that holds tasks, hands ranges of them to another peer.
+- A `Grant` transfers ranges of tasks to another peer. The peer that holds the tasks signs it.
 - A `Completion`, signed by the peer that ran tasks, reports their results to the leader.
 
-A peer runs a task only if it has a valid grant, declaration and job description that all name the
+To run a task, a peer needs a valid grant, declaration and job description. All three must name the
 same job. The grant and the declaration must also name the same epoch.
 
 To keep signing cheap, one signature covers a whole statement, however many tasks it lists. Signed
@@ -86,7 +86,7 @@ class Declaration(msgspec.Struct, array_like=True, frozen=True):
     epoch: int
     stage: int
     function: bytes
-    """The BLAKE3 hash of the pickled function, under which peers can download it."""
+    """The BLAKE3 hash of the pickled function. Peers download the function by this hash."""
     function_size: int
     name: str
     options: StageOptions
@@ -129,17 +129,15 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     attempts: tuple[tuple[int, int, int], ...] = ()
     """A tuple (stage, task number, attempt) for each task that is being retried."""
     pace_us: tuple[tuple[int, int], ...] = ()
-    """Pairs of a stage and the microseconds that one of its tasks takes, as the giver measured
-    it.
-    """
+    """Pairs (stage, microseconds per task), as measured by the giver."""
     stay_ms: int = 0
     """The time for which the receiver must not pass the tasks on. It is set when the receiver
     already stores the data that the tasks read, so that the tasks stay with their data.
     """
     probed: tuple[tuple[int, int, int], ...] = ()
-    """The ranges (stage, lo, hi) whose results differed between machines under `--verify`, which
-    runs tasks on several machines. The worker watches these tasks for causes of the difference,
-    such as reading the clock (see `wire.Run.probe`).
+    """The ranges (stage, lo, hi) of tasks that gave different results on different machines. Only
+    `--verify` compares results in this way. The worker watches these tasks for causes of the
+    difference, such as reading the clock (see `wire.Run.probe`).
     """
 
 
@@ -155,7 +153,7 @@ class ResultRange(msgspec.Struct, array_like=True, frozen=True):
     lo: int
     hi: int
     first: int
-    """The number of the task whose result is the first in the segment."""
+    """The segment starts with the result of the task with this number."""
     inline: bytes
     """The segment itself, if it is small."""
     blob: bytes

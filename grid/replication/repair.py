@@ -11,11 +11,11 @@ Replacing lost members:
   The eligible peer with the longest uptime replaces it. A peer that is still running but has lost
   its replica may rejoin the group.
 - A lost voter may come back with its log intact. It is therefore kept if no peer can replace it.
-  The exception is a voter whose removal lowers the number of votes needed for a majority. For
-  example, a group of four voters needs three votes, but a group of three needs only two.
-- A member whose peer has announced that it is leaving is removed at once. Unlike a silent peer, it
-  can't be continuing the job on the other side of a network partition, so the group can safely
-  shrink.
+  However, it is removed if a majority would then need fewer votes. For example, a group of four
+  voters needs three votes, but a group of three needs only two.
+- If a peer announces that it is leaving, it is removed from the group at once. Unlike a silent
+  peer, it can't be continuing the job on the other side of a network partition. The group can
+  therefore safely shrink.
 
 Meeting the job's requirements:
 
@@ -31,8 +31,8 @@ Meeting the job's requirements:
 Confirming and ending:
 
 - If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
-  back the job's output at first. The leader confirms the branch, which releases the output, when
-  most of the old voters have joined or when the job's `alone_after_s` has passed.
+  back the job's output at first. The output is released when the leader confirms the branch. The
+  leader does so once most of the old voters have joined, or after the job's `alone_after_s`.
 - When the job's outcome is in the log, the leader waits up to FAREWELL_S for all members to store
   the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
@@ -65,11 +65,11 @@ SILENT_S: Final = ELECTION_S + 1.0
 so that a brief stall of a disk or an interpreter does not cause a replacement.
 """
 LOST_S: Final = ELECTION_S + 0.3
-"""The silence after which a disconnected member counts as lost, since its process is probably dead.
+"""A disconnected member counts as lost after this much silence. Its process is probably dead.
 
-This must be longer than the leader's lease, the time for which a leader may act without hearing
-from a majority. Otherwise a leader that is cut off would remove all other members and continue as a
-majority of one.
+This must be longer than the leader's lease. The lease is the time for which a leader may act
+without hearing from a majority. If LOST_S were shorter, a cut-off leader would remove all other
+members and continue as a majority of one.
 """
 UPKEEP_S: Final = 0.25
 """The interval between checks of the group."""
@@ -82,9 +82,9 @@ if each request times out.
 """
 RETRY_S: Final = RECOVERY_S + 2.0
 """During the first RETRY_S seconds of a search for a replacement, the leader asks peers again even
-if they have just refused. Such a refusal is often temporary, because a peer accepts a new leader
-only after it has verified that leader's announcement (its signed report of the job's state), or
-after the previous leader has been silent for RECOVERY_S.
+if they have just refused. Such a refusal is often temporary, because a peer needs time to accept a
+new leader. The peer must first verify that leader's announcement (its signed report of the job's
+state). Alternatively, the previous leader must have been silent for RECOVERY_S.
 """
 FAREWELL_S: Final = 10.0
 """The longest time that the leader waits for members to store the job's outcome before it dissolves
@@ -262,10 +262,12 @@ class GroupRepair:
     def _to_remove(self, config: Config, silent: list[NodeId]) -> NodeId | None:
         """Return the member of `silent` that should be removed next, if any.
 
-        A learner is always removed. So is a voter whose peer has left the grid, or whose peer is
-        connected although its replica is silent. Any other voter is removed only if a peer can
-        replace it, or if removing the silent members would lower the number of votes needed for a
-        majority.
+        A learner is always removed. A voter is removed in any of these cases:
+
+        - Its peer has left the grid.
+        - Its peer is connected, although its replica is silent.
+        - Another peer can replace it.
+        - Without the silent members, a majority would need fewer votes.
         """
         connected = self._client.ages()
         for node in silent:

@@ -1,10 +1,10 @@
-"""Recovers from the loss of a blob that a task has stored, while the job's leader is still alive.
+"""Recovers lost blobs that tasks had stored. It covers losses while the job's leader stays alive.
 
 A *blob* is a file that is named by the hash of its content. If all peers that had a blob are gone,
 the only way to get the blob back is to rerun the task that stored it. The leader has dropped that
 task's arguments by then, so it restarts the script. The restarted script gets its results from the
-job's log, and only the tasks whose blobs are lost run again (`grid.scheduler.replay`). A task that
-needed the lost blob as input does not fail, but is retried too.
+job's log, and a finished task runs again only if its blobs are lost (`grid.scheduler.replay`). A
+task that needed the lost blob as input does not fail, but is retried too.
 
 A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
 However, a discarded blob may be needed to recompute a lost result. The script is then restarted
@@ -103,7 +103,7 @@ class LostBlobs:
                 self._gave_up = True
 
     def runs_again(self, task: Task, blob: bytes) -> bool:
-        """Return True if `task` should be retried, after it ran on another peer and could not find
+        """Return True if `task` should be retried. The task ran on another peer and could not find
         `blob`.
 
         If the blob can be recovered, this also starts the recovery.

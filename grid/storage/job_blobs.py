@@ -73,8 +73,8 @@ async def _one() -> int:
 
 
 def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
-    """Decode the header of the frame that another peer has forwarded in `message`. Raises
-    RefusedError if it is malformed.
+    """Decode the header of a frame. Another peer has forwarded the frame in `message`. Raises
+    RefusedError if the header is malformed.
     """
     try:
         return decoder.decode(message.header)
@@ -130,8 +130,9 @@ class JobData:
         """
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
-        """A callback that receives the blobs that the script has freed with `grid.discard`, each
-        with the tasks that stored it. It returns the blobs that may be deleted.
+        """A callback for blobs that the script has freed with `grid.discard`. It receives a map
+        from each blob to the tasks that stored the blob. It returns the blobs that can safely be
+        deleted.
         """
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
@@ -340,8 +341,8 @@ class JobData:
     def relay(
         self, token: int, frame: wire.Message, payload: Payload
     ) -> Callable[[], Awaitable[Relay]]:
-        """Return a function that builds the `Relay` message for a frame to or from a task on
-        another peer.
+        """Return a function that wraps `frame` in a `Relay` message. The frame goes to or comes
+        from a task on another peer.
 
         The caller invokes the function when it is ready to send, so the payload is not read until
         then. A long payload is stored as a blob on this peer, and the receiver downloads it.

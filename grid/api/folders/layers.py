@@ -9,15 +9,16 @@ After a failure, the script is run again, and its calls are matched with the rec
 files that the script itself wrote must therefore have the same fingerprint in every run (see
 `Layers`).
 
-A file that is open for writing only is unfinished, so it is left out. A file that is open for both
-reading and writing is assumed to be a database or a memory map. It is sent with the contents that
-it has on disk.
+A file that is open in write-only mode is unfinished, so it is left out. A file that is open for
+both reading and writing is assumed to be a database or a memory map. It is sent with the contents
+that it has on disk.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
-a log-structured merge tree. The merge starts at the first layer that has no more files than all
-later layers together. Large layers are therefore seldom sent again, and workers that have applied
-them can keep them. Throughout this file, a name is a path relative to the job's folder.
+a log-structured merge tree. A layer qualifies if it has no more files than all later layers
+together. The merge starts at the oldest layer that qualifies. Large layers are therefore seldom
+sent again, and workers that have applied them can keep them. Throughout this file, a name is a path
+relative to the job's folder.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ Any file beyond this limit is deferred: it is stored as a separate blob, which a
 only when a task needs the file.
 """
 LAYERS_MAX: Final = 32
-"""The number of layers at which the newest ones are merged. A new worker fetches layers one by one,
-so there must not be many.
+"""When there are this many layers, the newest ones are merged. A new worker fetches layers one by
+one, so there must not be many.
 """
 SMALL_LAYER_NAMES: Final = 64
 """A layer with at most this many names is always included in a merge. That is cheap, and it drops
@@ -56,10 +57,12 @@ outdated versions of the layer's files.
 Layers: TypeAlias = tuple[tuple[str, int, int], ...]
 """The layers that turn the base snapshot into a caller's folder, oldest first.
 
-Each entry holds the blob's hex hash, the blob's size, and a fingerprint of all files that the
-caller itself had written when the layer was made. The hashes can differ between runs of the script,
-because layers also contain the files that tasks returned, in whatever order those arrived. The
-fingerprint leaves out the tasks' files, so it is the same in every run.
+Each entry holds the blob's hex hash, the blob's size, and a fingerprint. The fingerprint covers all
+files that the caller itself had written up to that layer.
+
+The hashes can differ between runs of the script. Layers also contain the files that tasks returned,
+and those files can arrive in any order. The fingerprint leaves out the tasks' files, so it is the
+same in every run.
 """
 
 
@@ -68,8 +71,8 @@ class _Record:
     """The facts about one layer that are needed to merge it with others."""
 
     before: dict[str, State | None] = field(default_factory=dict)
-    """The state that each of the layer's names had in the older layers, or None if it was
-    absent.
+    """Maps each name in the layer to its `State` in the older layers. None means that the name was
+    absent there.
     """
     eager_bytes: int = 0
     deferred: list[str] = field(default_factory=list)
@@ -91,10 +94,14 @@ class LayerBuilder:
         self.begin(copy.first, ())
 
     def begin(self, states: dict[str, State], layers: Layers) -> None:
-        """Start again from a folder that consists of `layers` and whose files have `states`."""
+        """Start again from a folder that consists of `layers`. `states` describes the folder's
+        files.
+        """
         self._states, self._layers = states, layers
         self._owns_states = False
-        """False while `_states` is the dictionary passed to `begin`, which is copied on write."""
+        """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
+        before the first change.
+        """
         self._records: list[_Record] = []
         """One record for each layer that this process has added. Those layers are the last ones in
         `_layers`.
@@ -135,8 +142,8 @@ class LayerBuilder:
             return self._capture()
 
     def _capture(self) -> Layers:
-        # This lock is also held while the files from a task's result are written to the folder, so
-        # the layer never includes such a file half-written.
+        # This lock is also held while a task's returned files are written to the folder. The layer
+        # therefore never includes a half-written file from a task.
         with self._copy.arrivals.lock:
             self._unsent = [*self._unsent, *self._take_layer()]
         if self._unsent:
@@ -205,11 +212,10 @@ class LayerBuilder:
         return layer
 
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
-        """Drop the newest layers, which are about to be merged into the layer that is being built.
+        """Drop the newest layers, which are about to be merged into a new layer.
 
-        `earlier` maps each name in the layer that is being built to its state before that layer.
-        The result also covers the names in the dropped layers, and gives each name's state before
-        the oldest dropped layer.
+        `earlier` maps each name in the new layer to its previous state. The result also covers the
+        names in the dropped layers. It gives each name's state before the oldest dropped layer.
         """
         sizes = [len(record.before) for record in self._records]
         joins = (

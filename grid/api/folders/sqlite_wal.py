@@ -8,9 +8,9 @@ changes these files, which would look like a conflicting write. The rules are:
 - The index and an empty log hold no data, so they are never sent.
 - When a database or its log is overwritten, the index is marked invalid. Open connections then
   rebuild the index.
-- The last connection to close a database moves the log into the database file, so even a task that
-  only reads could change that file. To prevent this, a worker holds a lock that imitates one more
-  connection, for as long as the task's caller has a log for the database.
+- When the last connection closes, SQLite moves the log into the database file. Even a task that
+  only reads could thus change that file. To prevent this, a worker holds a lock that imitates one
+  more connection. It keeps the lock while the task's caller has a log for the database.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def _index_of(path: str) -> str:
 
 
 def arrived(path: str) -> None:
-    """Invalidate the index of the database or log that was just written to `path`, if it has an
-    index.
+    """Invalidate a database's index, if there is one. Call this after writing the database or its
+    log to `path`.
 
     Raises OSError.
     """

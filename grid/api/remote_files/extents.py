@@ -1,12 +1,12 @@
 """Reads the content of a `grid.File`, which may be stored on other machines.
 
-The content is a sequence of extents. An extent is a byte range of a blob, which is a file that the
-grid stores under the hash of its content, or a byte range of an input file (a file that was
-submitted with the job). Scripts and tasks get the bytes from the peer, the grid's daemon on this
+The content is a sequence of extents. An extent is a byte range of a blob or of an input file. A
+blob is a file that the grid stores under the hash of its content. An input file is a file that was
+submitted with the job. Scripts and tasks get the bytes from the peer, the grid's daemon on this
 machine, in one of two ways:
 
-- `ExtentReader` reads them as a stream. A blob that is on this machine is read in place. From any
-  other blob, only the ranges that are read are fetched, and the peer doesn't keep them.
+- `ExtentReader` reads them as a stream. A blob that is on this machine is read in place. For any
+  other blob, the peer fetches only the requested ranges and doesn't keep them.
 - `materialize` provides a real file, for code that needs a path. That file is read-only, and its
   path is returned only once it is complete.
 """
@@ -32,7 +32,9 @@ AHEAD_BYTES_MIN = 64 << 10
 files.
 """
 AHEAD_BYTES_MAX = 16 << 20
-"""The limit of read-ahead. During sequential reading, each fetch doubles in size up to this."""
+"""The limit of read-ahead. During sequential reading, each fetch is twice as large as the previous
+one, up to this limit.
+"""
 COPY_BYTES = 1 << 20
 IN_CATALOGUE = ("",)
 """The value of `Extent.holders` for a file in `grid://`, the grid's shared filesystem.
@@ -194,10 +196,10 @@ def _fetch(extent: Extent, into: str = "") -> str:
 
 
 def materialize(name: str, extents: Sequence[Extent]) -> str:
-    """Return the absolute path of a file called `name` whose content is `extents`.
+    """Return the absolute path of a file that contains `extents`. The file is called `name`.
 
     A file made of whole blobs is shared by all of the job's processes on this machine. Any other
-    file is copied to a scratch path. Raises GridError or OSError if that fails.
+    file is copied to a scratch path. Raises GridError or OSError if the file can't be provided.
     """
     whole = all(extent.length == extent.size for extent in extents)
     blobs = [extent.source for extent in extents if isinstance(extent.source, str)]

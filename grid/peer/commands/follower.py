@@ -8,8 +8,8 @@ waiting.
 Each poll names the byte offsets that the follower has reached. If the job moves to another leader,
 the new leader can therefore continue at the same place. A poll also includes hashes of the output
 shown so far. While the network is split, each side can continue the job with its own history,
-called a branch. The hashes let the answering peer detect whether the output shown came from a
-branch other than its own.
+called a branch. The answering peer uses the hashes to detect whether the user has seen output from
+another branch.
 
 Timeouts apply only to polls and never to sending an event, because cancelling a send would close
 the connection to the command.
@@ -46,7 +46,9 @@ UNKNOWN: Final = "?"
 checks the hashes of the output that was already shown.
 """
 RUNNING: Final = frozenset({"running", "elsewhere"})
-"""The codes of `grid explain` which mean that tasks are running, so that the job isn't waiting."""
+"""These codes of `grid explain` mean that tasks are running. The job is not waiting in that
+case.
+"""
 
 
 class Follower:

@@ -1,13 +1,13 @@
-"""Supplies the facts about the grid's members that `grid submit --verify` needs.
+"""Supplies `grid submit --verify` with facts about the grid's members.
 
 With `--verify`, a task's result counts only when machines of several independent owners agree on
 it. An *owner* is the user to whom a machine belongs, according to the machine's certificate.
 `grid.scheduler.verify` compares the results, but knows nothing about the peer's connections or
 certificates.
 
-This module bridges that gap at two moments. When a job is submitted, it rejects the job if the grid
-has too few owners. When this peer starts to lead a job, it gives the scheduler the members'
-certificates and the quarantine, which lists the peers that have returned wrong results.
+This module bridges that gap at two moments. At submission, it rejects a job if the grid has too few
+owners. When this peer starts to lead a job, this module passes the members' certificates and the
+quarantine to the scheduler. The quarantine lists the peers that have returned wrong results.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ class Verification:
         """Raise ControlError if the job's `--verify` mode is invalid, or the grid has too few
         owners.
 
-        If the owner of any known machine can't be determined, the count may be too low, so the job
-        is not rejected for having too few owners.
+        The count may be too low if a known machine has an unknown owner. In that case, the job is
+        not rejected for having too few owners.
         """
         verify = spec.options.verify
         try:
@@ -91,7 +91,7 @@ class Verification:
             )
 
     def members(self, spec: JobSpec) -> Members:
-        """Return the facts about the grid's members that the leader of this job needs."""
+        """Return the facts that this job's leader needs about the grid's members."""
         return Members(
             self.membership.identity,
             spec.owner,

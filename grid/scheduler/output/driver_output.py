@@ -4,8 +4,8 @@ The *driver* is the process that runs the script, and this module runs in the pe
 When another peer takes a job over, it runs the script again. Output that an earlier run has already
 produced is then not recorded a second time (`grid.scheduler.replay.output`).
 
-Both `copy` and `drain` read the pipes. Each passes its bytes to the recorder without yielding to
-other coroutines in between, so the two can't reorder the output.
+Both `copy` and `drain` read the pipes. Neither yields to other coroutines between reading bytes and
+passing them to the recorder. The two therefore can't reorder the output.
 """
 
 from __future__ import annotations

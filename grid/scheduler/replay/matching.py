@@ -9,8 +9,8 @@ each stage and segment to `RecordMatcher`, which applies these rules:
 1. A new stage *continues* (is paired with) a recorded stage that has the same function, the same
    parent task, and the same choice of ordered or unordered results. The parent is the task that
    opened the stage, if any. Each recorded stage is continued at most once.
-2. A segment that was recorded at the same position, with the same number of tasks and the same
-   digest (hash), gets its recorded results. This is the usual case.
+2. An unchanged segment gets its recorded results. A segment is unchanged if its position, number of
+   tasks and digest (hash) match the record. This is the usual case.
 3. In any other segment, submitted calls are matched one by one, because the script may have made
    them in another order. A call is first compared with the recorded call at the same position, and
    then with all recorded calls of the same function and parent.
@@ -101,17 +101,17 @@ class RecordMatcher:
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
         self._moved: dict[int, RangeSet] = {}
-        """The tasks, by stage, whose results were lost and were later recorded again under a
-        different stage or task number.
+        """The moved tasks of each stage. A task has moved if its result was lost and then recorded
+        again under a different stage or task number.
         """
         self._siblings: dict[Kind, list[int]] = {}
         """All recorded stages of each kind."""
         self._called: set[int] = set()
         """The stages that consist of submitted calls."""
         self._passed: dict[tuple[bytes, Parent], int] = {}
-        """For each function and parent, the number of recorded calls that were passed over because
-        the script made a different call at their position. Later calls may still match those
-        recorded calls.
+        """The number of skipped recorded calls, for each function and parent. A recorded call is
+        skipped if the script makes a different call at its position. Later calls may still match a
+        skipped call.
         """
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
@@ -237,8 +237,9 @@ class RecordMatcher:
         for piece in unmatched:
             if data is not None and (piece.first, piece.count) == (first, count):
                 return Verdict(False, reuse, piece.arguments)
-        # The results recorded here will never be used, so delivery must not wait for their turns.
-        # Submitted calls keep their turns, because the script may still make them later.
+        # The results recorded at this position will never be used, so delivery must not wait for
+        # their turns. Submitted calls keep their turns, because the script may still make those
+        # calls later.
         if not is_call and (unmatched or data):
             self._drop_turns(record, first, end)
         return Verdict(False, reuse)
@@ -343,7 +344,8 @@ class RecordMatcher:
     # ---- matching ----
 
     def _match(self, stage: int, first: int, keys: list[Keys]) -> Iterator[tuple[int, Entry]]:
-        """Match the calls whose keys are `keys`, numbering them from task `first`.
+        """Match a series of calls with the record. `keys` has their keys, and `first` is the task
+        number of the first call.
 
         A key is a hash of a call's arguments. This yields each matched task with its recorded
         entry. Consecutive tasks that share one recorded result are yielded as a single entry.

@@ -37,7 +37,8 @@ _NAMES: Final = {
     NUMERIC: "sin cos tan tanh exp log",
 }
 SOURCES: Final = {name: flag for flag, names in _NAMES.items() for name in names.split()}
-"""Maps the name of each function whose result can vary to the flag for that kind of input.
+"""Maps function names to flags. Each of these functions can return varying results, and its flag
+says which kind of input it reads.
 
 Names are compared without their modules, so an unrelated function can match. That does little harm:
 at worst, a dishonest machine is excused instead of being excluded from the job.
@@ -70,11 +71,13 @@ _VARIABLES: Final = (
     "_THREADS",
     "_DEVICES",
 )
-"""The suffixes of the names of environment variables that differ between machines."""
+"""An environment variable is assumed to differ between machines if its name ends with one of these
+strings.
+"""
 _NOW: Final = frozenset({"now", "utcnow", "today"})
-"""Names and strings, such as the "now" in `numpy.datetime64("now")`, with which pandas or numpy
-read the clock. The profile function sees no call when they do, so we look for these words in the
-user's code instead.
+"""Names and strings that make pandas or numpy read the clock. An example is the "now" in
+`numpy.datetime64("now")`. The profile function sees no call in these cases, so we look for these
+words in the user's code instead.
 """
 
 
@@ -106,8 +109,9 @@ class Probe:
             return self._call(item)
         finally:
             sys.setprofile(before)
-            # NUMERIC marks arithmetic whose rounding depends on the processor. numpy's operators
-            # don't appear as calls, so assume that the task used them if numpy has been imported.
+            # NUMERIC marks arithmetic that can round differently on different processors. The
+            # operators of numpy don't appear as calls. If numpy has been imported, we therefore
+            # assume that the task used them.
             self.reads |= NUMERIC * ("numpy" in sys.modules)
             self.reads |= LOCAL * any(
                 _state(code, names) != state for code, (names, state) in self._globals.items()

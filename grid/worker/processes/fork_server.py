@@ -2,8 +2,8 @@
 
 Those processes are the workers, which run tasks, and the driver, which runs the job's script. The
 zygote, or fork server, imports the common modules once, so that each new process starts quickly.
-The zygote's own code is in `child/zygote.py`. This module is the daemon's side. It sends orders to
-fork and to kill over a control socket, and receives reports of exits.
+The zygote's own code is in `child/zygote.py`. This module is the daemon's side. It uses a control
+socket to send fork and kill orders, and to receive reports of exits.
 
 When the control socket closes, the zygote and all its children are killed. A sandbox dies with the
 thread that started it, so the zygote is always started from trio's main thread.
@@ -36,7 +36,9 @@ START_S_MAX = 60.0
 disk.
 """
 END_S_MAX = 2.0
-"""The time that a zygote gets to exit after its socket is closed, before it is killed."""
+"""The time that a zygote gets to exit once its socket is closed. After that, the zygote is
+killed.
+"""
 KILL_S_MAX = 30.0
 """The time limit between an order to kill a child and the report of its exit.
 
@@ -103,8 +105,8 @@ class ForkServer:
         self.gone = trio.Event()
         """An event that is set when the zygote and all its children have exited."""
         self.pid = process.pid
-        """The id of the outermost process. With a sandbox, that is bubblewrap, whose child is the
-        sandbox's process 1, and whose grandchild is the zygote.
+        """The id of the outermost process. With a sandbox, that process is bubblewrap. Its child is
+        the sandbox's process 1, and its grandchild is the zygote.
         """
         self.sandbox_spec: SandboxSpec | None = None
         self.sandbox_info: wire.SandboxInfo | None = None

@@ -3,7 +3,8 @@
 A job could evade its limits by storing data in anonymous files (memfds), shared mappings, deleted
 files, or the buffers of pipes and sockets. None of these appears in a folder or in a process's
 private memory. `usage.py` therefore uses this module to find them through the handles that keep
-them alive: open descriptors, memory mappings, and descriptors that are queued inside a Unix socket.
+them alive. A handle is an open descriptor, a memory mapping, or a descriptor queued inside a Unix
+socket.
 
 - The measurement never consumes data from a pipe or socket, and never waits for the job.
 - Only root can get the size of a file that is mapped but not open. If the daemon does not run as
@@ -37,8 +38,8 @@ MESSAGES_MAX: Final = 1024
 holds fewer.
 """
 NESTING_MAX: Final = 2
-"""The depth to which sockets that are queued inside other sockets are followed. Each level can take
-up to 253 of the daemon's descriptors.
+"""A socket's descriptor can be queued inside another socket. We follow such nesting to this depth.
+Each level can use as many as 253 of the daemon's descriptors.
 """
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
 _REMOVED: Final = re.compile(
@@ -171,7 +172,9 @@ class Handles:
                 self.missed |= left > 0
 
     def _removed(self, process: Path) -> Iterator[tuple[bytes, ...]]:
-        """Count all mappings of a process, and yield the fields of those whose file is deleted."""
+        """Count all mappings of a process. For each mapping of a deleted file, yield the fields of
+        its line in the `maps` file.
+        """
         with open(process / "maps", "rb") as maps:
             while lines := maps.readlines(64 << 10):
                 self._check_time()

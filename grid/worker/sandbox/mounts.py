@@ -1,4 +1,4 @@
-"""Turns lists of paths to show and to hide into the mount options of a bubblewrap sandbox.
+"""Builds the mount options of a bubblewrap sandbox from lists of visible and hidden paths.
 
 `sandbox.py` collects a `Mount` for each path, and `plan_mounts` orders them and removes the
 redundant ones.

@@ -33,7 +33,7 @@ def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
 
 
 def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
-    """Return whether the statistics show a single value for some floating-point column.
+    """Return whether any floating-point column has only one value, according to the statistics.
 
     DataFusion doesn't read such a column, and repeats the single value instead. That loses any NaNs
     in the column, because statistics ignore NaN.

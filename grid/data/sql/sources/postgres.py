@@ -130,7 +130,8 @@ class Postgres:
 
 
 def _column(name: str, declared: str) -> Column:
-    """Return the Arrow type and SQL expressions for the column `name` of the type `declared`.
+    """Return the Arrow type and SQL expressions for the column `name`. `declared` is the column's
+    PostgreSQL type.
 
     Types that have no Arrow equivalent here are read as text.
     """
