@@ -36,8 +36,8 @@ NoClobber = Annotated[
 def remote(url: str) -> str:
     """Return the path in a grid:// URL. Raises UsageError if `url` has no such prefix.
 
-    The prefix is required so that local names, such as those that the shell expands from `*`, are
-    never taken for files on the grid.
+    Without the prefix, a local name could be mistaken for a file on the grid. For example, the
+    shell expands `*` to local names.
     """
     if not fs.is_url(url):
         raise UsageError(f"{url} is not a path on the grid", f"write: grid://{url.lstrip('/')}")

@@ -74,8 +74,8 @@ def secret(
 def temporary_secret(value: str) -> Iterator[str]:
     """Store the password `value` as a secret during the block, and yield the secret's name.
 
-    The name includes this process's id, so that a later command can remove the secret if this
-    process is killed.
+    The name includes this process's id. If this process is killed, a later command can therefore
+    recognize the leftover secret and remove it.
     """
     import psutil
 

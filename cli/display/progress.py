@@ -53,8 +53,8 @@ class Progress:
         self._now = now
         self._lasting = lasting
         self._began: dict[int, tuple[float, int]] = {}
-        """Maps each stage's index to the time when the stage was first seen, and to the number of
-        its tasks that had finished by then.
+        """Maps each stage's index to a pair. The first value is the time when the stage was first
+        seen. The second is the number of tasks that had finished by that time.
         """
         self._ended: set[int] = set()
         self._next_s = 0.0

@@ -5,11 +5,11 @@
 requests and raise `Unanswered` on failure.
 
 - Only members of the grid get answers, and only their answers are used.
-- A contact enters the routing table when it has answered a request, or sent a request with a token
-  that proves its address. A report from another peer is not enough.
+- A contact enters the routing table when it answers a request. It also enters when it sends a
+  request with a token that proves its address. A report from another peer is not enough.
 - A contact is removed after three consecutive unanswered requests (misses), or when it announces
   its shutdown.
-- The cost of adding a contact does not depend on the number of stored records, because
+- The cost of adding a contact does not depend on the number of stored records. The reason is that
   `dht.kademlia.upkeep` copies records to new contacts later, at a bounded rate.
 - A record is verified before it is stored or returned from a lookup.
 """
@@ -64,23 +64,21 @@ Two would be too few: with 10% packet loss, a live contact would be removed abou
 thousand pings.
 """
 INTRODUCTIONS_MAX = 2
-"""The maximum number of times that one call resends our certificates to a peer that has forgotten
-them.
-"""
+"""A peer may have forgotten our certificates. One call resends them at most this many times."""
 SUSPECTS_MAX = 256
-"""The maximum number of contacts in the queue for a ping that checks whether they are still
-alive.
+"""The size limit of the queue `suspects`. Each contact in it gets a ping that checks whether the
+contact is still alive.
 """
 NAMED_MAX = 256
-"""The size limit of the queue of contacts that other peers have reported to us, and that we have
-yet to ping.
+"""The size limit of the queue `named`. It holds contacts that other peers have reported to us. They
+wait there for our first ping.
 """
 GONE_MAX = 512
 GONE_S = 10.0
 """After a contact has failed or left, other peers' reports of it are ignored for this long."""
 CLAIMS_MAX = 64
-"""The size limit of the queue of addresses that peers have advertised as their own, and that we
-have yet to verify with a ping.
+"""The size limit of the queue `claims`. It holds addresses that peers have advertised as their own.
+They wait there until a ping verifies them.
 """
 PAGE_OVERHEAD_BYTES = 16
 VALUE_CONTACTS_MAX = 8
@@ -128,7 +126,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
         self.named: OrderedDict[bytes, Contact] = OrderedDict()
         self._gone_s: OrderedDict[bytes, float] = OrderedDict()
-        # The ids in `_gone_s` whose peers announced their shutdown.
+        # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.

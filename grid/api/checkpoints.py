@@ -22,18 +22,18 @@ The invariant. A script that resumes from a checkpoint must continue exactly as 
 saved it did. Otherwise its next calls would not match the log, or the job's result would change.
 Three rules follow:
 
-- Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt.
-  That is the files in the working folder, the state of the global random generators, and the number
-  of stages (groups of calls) so far, from which the seeds of tasks are derived.
-- A run that saves a checkpoint and a run that resumes from it must group their later calls into the
-  same stages. `checkpoint` and `resume` therefore both wait for all submitted calls and
-  close the stages of those calls.
+- Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt. It
+  holds the files in the working folder and the state of the global random generators. It also holds
+  the number of stages (groups of calls) so far, because the seeds of tasks depend on that number.
+- Later calls must be grouped into the same stages, whether the script saved the checkpoint or
+  resumed from it. `checkpoint` and `resume` therefore both wait for all submitted calls and close
+  the stages of those calls.
 - If we can see that a resumed script would behave differently, we warn and save nothing. An example
   is a loop that changes a variable which is not part of the state.
 
 A checkpoint also lets the grid delete old blobs, which are the stored files behind `Ref` and `File`
-objects. The script therefore sends two lists with it: the blobs that the checkpoint needs, and the
-blobs that the running script can still reach.
+objects. The script therefore sends two lists with each checkpoint. One names the blobs that the
+checkpoint needs. The other names the blobs that the running script can still reach.
 """
 
 from __future__ import annotations
@@ -109,9 +109,11 @@ def checkpoint(state: object) -> None:
     that keep the job's log have the state on disk. The grid then drops its record of the calls
     since `grid.resume`.
 
-    It warns and saves nothing in cases where resuming could change the job's result. That happens
-    if `grid.resume` was not called, if a map has unread results, or if the loop is seen to change a
-    variable that would not be restored.
+    It warns and saves nothing in cases where resuming could change the job's result. For example:
+
+    - `grid.resume` was not called.
+    - A map has unread results.
+    - The grid detects that the loop changes a variable that would not be restored.
 
     Raises `TypeError` or `pickle.PicklingError` if the state can't be pickled. Raises
     `RuntimeError` in a task, or if loops with checkpoints are nested. Raises `GridError` if the
@@ -166,7 +168,7 @@ class Loop:
         """Raise RuntimeError if a checkpoint from the line `caller` might belong to an outer loop.
 
         The script's first loop has no outer loop, so it may save from any line. A later loop must
-        save all its checkpoints from one line, because a call from a second line might come from an
+        save all its checkpoints from one line. A call from a second line might come from an
         enclosing loop.
         """
         self._caller = self._caller or caller
@@ -225,7 +227,8 @@ class Loop:
         data = serialize.map_file(path)
         if data[: len(segment_format.MAGIC)] != segment_format.MAGIC:
             data = serialize.map_file(self._session.requests.fetch(*pickle.loads(data)))
-        # This makes the loaded objects instances of the script's own classes, and not of copies.
+        # The checkpoint contains pickled copies of the script's classes. `capture` registers the
+        # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
         self.state, files, random, count = serialize.load_results(data)[0]
         self._session.stages.count = max(count, self._session.stages.count)

@@ -40,9 +40,9 @@ class Content(_Value, frozen=True):
 class Write(_Value, frozen=True, tag=1):
     """Creates or replaces files. Either all of `files` are written or none is.
 
-    `files` pairs each path with its blob, and `contents` describes those blobs. A content to which
-    no path refers is garbage, and its copies are deleted later. `signatures` pairs the path of each
-    SQL view with its signature.
+    `files` pairs each path with its blob, and `contents` describes those blobs. If no path refers
+    to a blob, the blob is garbage and its copies are deleted later. `signatures` pairs the path of
+    each SQL view with its signature.
     """
 
     files: tuple[tuple[str, BlobId], ...]
@@ -100,7 +100,7 @@ class Source(enum.IntEnum):
     SUBMITTER = 0
     """The peer may submit jobs, so the merge may make any change."""
     WORKER = 1
-    """The peer is only a worker, so files that the merge removes or replaces are kept in
+    """The peer is only a worker. If the merge removes or replaces a file, the old file is kept in
     `lost+found`.
     """
 

@@ -6,9 +6,10 @@ job, it reruns the script and reuses the recorded results of tasks whose argumen
 is cheapest when the segments have identical bytes, which requires identical boundaries.
 
 Before the rerun, the peer calls `write` and passes the file's path in `Setup.replay`. The script's
-process reads it with `Record`. Each map uses the next unused entry with the same function name
-and `ordered` flag. The entries are only hints: a wrong or damaged one costs time but changes no
-result. Calls made with `grid.submit` are matched one by one, and have no entries.
+process reads it with `Record`. The file has one entry for each `grid.map` of the earlier run. In
+the rerun, each map takes the next unused entry that has its function name and its `ordered` flag.
+The entries are only hints: a wrong or damaged one costs time but changes no result. Calls made with
+`grid.submit` are matched one by one, and have no entries.
 
 The file holds a msgpack list of `StageCuts`, in the order in which the script started its maps.
 """

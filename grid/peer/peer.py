@@ -1,12 +1,12 @@
 """Builds and runs a peer, the daemon on each machine of a grid.
 
 `grid join` calls `serve`, which prepares the peer's home (its data folder) and runs a `Peer`. This
-is the only module that knows all parts of the daemon. It creates them, and passes each part the
-other parts or callbacks that it needs. The start has four phases:
+is the only module that knows all parts of the daemon. It creates the parts, and connects them to
+each other directly or through callbacks. The start has four phases:
 
 1. Load the machine's membership. If it has none, join a grid or create a new one.
-2. Open the network port. The port serves both the *mesh*, which is the set of encrypted connections
-   to other peers, and the DHT, through which peers find each other.
+2. Open the network port. The port serves both the *mesh* and the DHT. The mesh is the set of
+   encrypted connections to other peers. The DHT lets peers find each other.
 3. Build the parts that store files, run tasks, replicate jobs' logs and manage members, and
    register their message handlers (`Peer._start_parts`).
 4. Open the control socket for the user's commands, and report that the peer is ready.
@@ -103,13 +103,13 @@ RESTART_S = 120.0
 time to pin their blobs again, which protects the blobs from eviction.
 """
 BOOTSTRAP_S = 3.0
-"""The time to wait for the first answer from another peer, so that this peer has normally found its
-grid by the time that it reports being ready.
+"""The time to wait for the first answer from another peer. Thanks to this wait, a peer has normally
+found its grid before it reports that it is ready.
 """
 HAND_OVER_S = 10.0
-"""The time that a leaving peer waits for other peers to take over the jobs that it leads. To lead a
-job is to run its script. If a job has not been taken over by then, the other peers that store its
-log elect a new leader.
+"""A leaving peer waits this long for other peers to take over the jobs that it leads. To lead a job
+is to run its script. If the wait times out, the other peers that store the job's log elect a new
+leader.
 """
 LEAVE_S = 5.0
 """The time limit for a leaving peer to return its tasks and results to the jobs' leaders."""
@@ -152,7 +152,7 @@ class Peer:
     ) -> None:
         """Prepare a peer in `home`, whose lock the caller must hold.
 
-        `report` is called with each event that the user should see. An event is a dictionary whose
+        `report` is called with each event that the user should see. An event is a dictionary. Its
         key "event" has the value "ready", "invite" or "news". Simulations pass their own `network`
         and `machine`.
         """
@@ -369,8 +369,8 @@ class Peer:
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
         # The store's quota is STORE_SHARE of the disk's free space. The blobs of ended jobs count
-        # against the quota, but their space was not free when it was measured. We therefore add
-        # STORE_SHARE of their size to the quota.
+        # against the quota. But they were already on the disk when the free space was measured. We
+        # therefore add STORE_SHARE of their size to the quota.
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:
@@ -634,8 +634,8 @@ class Peer:
         )
 
     async def _report_invite(self) -> None:
-        """Report a new invite after the previous one was used, if a user is watching the peer's
-        output.
+        """Report a new invite if a user is watching the peer's output. This method is called when
+        the previous invite has been used.
         """
         if self._options.next_invite and (invite := await self._new_invite()):
             self._report({"event": "invite", "invite": invite})
@@ -695,8 +695,8 @@ class Peer:
 async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
     """Unpin the blobs from before the restart, once jobs have had time to pin theirs again.
 
-    The home may hold unreadable data that a user could still repair. The blobs that such data
-    refers to are pinned first, so that they are kept.
+    The home may hold unreadable data that a user could still repair. Such data can refer to blobs.
+    Those blobs are pinned first, so that they are kept.
     """
     while True:
         await trio.sleep(RESTART_S)

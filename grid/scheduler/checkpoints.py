@@ -10,10 +10,11 @@ reach `grid.resume` again. `grid.api.checkpoints` is the script's side.
 
 - A checkpoint enters the log after all output that the script wrote before it.
 - A checkpoint may refer to blobs (stored files and objects). They can't be computed again once the
-  earlier events are gone, so a majority of the log's replicas must have them first.
+  earlier events are gone. A majority of the log's replicas must therefore have the blobs before the
+  checkpoint is logged.
 - Nothing is deleted before the checkpoint is committed. No blob is deleted while the log is
-  provisional, which means that it continues without a majority of its former replicas. Those
-  replicas may have a rival version of the log, which may still win and need the blob.
+  provisional. A provisional log continues without a majority of its former replicas. Those replicas
+  may have a rival version of the log. That version may still win and need the blob.
 - A checkpoint that can't be stored is skipped. The log then keeps growing, but results stay
   correct.
 
@@ -228,8 +229,8 @@ class LoggedCheckpoints(Checkpoints):
     async def _replicate(self, blobs: dict[bytes, int], count: int) -> str:
         """Copy a checkpoint's blobs to a majority of the replicas. Return why that failed, or "".
 
-        The checkpoint refers to `count` blobs, and `blobs` has the sizes of those that this peer
-        knows.
+        The checkpoint refers to `count` blobs. `blobs` has the size of each one that is known to
+        this peer.
         """
         if self._loop >= limits.LOOPS_MAX:
             return f"the script has called grid.resume more than {limits.LOOPS_MAX} times"
@@ -238,10 +239,10 @@ class LoggedCheckpoints(Checkpoints):
                 f"the checkpoint has more than {limits.CHECKPOINT_BLOBS_MAX} files "
                 "and stored objects"
             )
-        # The checkpoint may refer to blobs that this peer doesn't know. They are normally harmless,
-        # because the script has discarded them or they don't belong to this job. But if this peer's
-        # table of blobs is full, a needed blob may have been left out of the table. Such a blob
-        # can't be copied, so the checkpoint is skipped.
+        # The checkpoint may refer to blobs that this peer doesn't know. Such blobs are normally
+        # harmless: either the script has discarded them, or they don't belong to this job. But if
+        # this peer's table of blobs is full, a needed blob may have been left out of the table.
+        # Such a blob can't be copied, so the checkpoint is skipped.
         if len(blobs) < count and len(self._copies.watched()) >= BLOBS_MAX:
             return f"the job has stored more than {BLOBS_MAX} objects"
         for blob, size in blobs.items():

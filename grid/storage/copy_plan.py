@@ -12,9 +12,9 @@ be computed again. Every other blob is a *result*. Vital blobs are copied first.
 - A copy counts only if the peer was asked to keep the blob, has confirmed that the blob is on its
   disk, and is still connected.
 - A missing copy is requested at once. Peers that already have the bytes are asked first, because
-  they need no transfer. Next come the job's replicas, which are the peers that store its event log,
-  because a peer that takes the job over looks for blobs on the replicas. Other connected peers come
-  last.
+  they need no transfer. Next come the job's replicas, which are the peers that store its event log.
+  They are preferred because a peer that takes the job over looks for blobs on the replicas. Other
+  connected peers come last.
 - If no connected peer is known to have a blob, all replicas are asked to keep it. A replica that
   still has the blob then confirms it.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
@@ -44,8 +44,8 @@ MEASURED_BYTES_MIN: Final = 64 << 10
 mostly reflects latency.
 """
 ASKED_S: Final = 2.0
-"""A peer's unanswered requests are limited to the amount of data that can be copied in this time,
-although a single blob can be larger. This limits how long copying delays a task's own downloads.
+"""A peer's unanswered requests may cover only as much data as can be copied in this time. A single
+blob may exceed that amount. This limits how long copying delays a task's own downloads.
 """
 RESULT_COPIES: Final = 2
 """The number of copies of a result that took longer to compute than to copy. With two copies, the
@@ -56,9 +56,9 @@ BLOBS_MAX: Final = 1 << 16
 no second copy.
 """
 HOLDERS_MAX: Final = 32
-"""The maximum number of peers that are remembered as possibly having a blob although they have not
-confirmed a copy. This number also limits how many peers, besides the replicas, are considered for a
-new copy.
+"""The maximum number of unconfirmed holders that are remembered for a blob. Such a peer may have
+the blob, but has not confirmed a copy. This number also limits how many peers, besides the
+replicas, are considered for a new copy.
 """
 SOURCES_MAX: Final = 8
 """The number of peers that one request names as sources to download from."""
@@ -69,8 +69,8 @@ with the backlog.
 ASKS_MAX: Final = 64
 """The limit on unanswered requests to all peers together. Each blob counts as one request."""
 ASKS_PER_PEER_MAX: Final = 16
-"""The limit on unanswered requests to one peer. This many requests fit into one message, and keep
-the peer busy during a round trip.
+"""The limit on unanswered requests to one peer. That many requests fit into one message, and they
+keep the peer busy during a round trip.
 """
 ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
 """The limit on the total size of the unanswered requests to one peer. A peer that has no unanswered
@@ -142,8 +142,8 @@ class _Blob:
     unconfirmed: dict[PeerId, None] = field(default_factory=dict)
     """The peers that may have the blob but have no confirmed copy. They need not be connected."""
     asked: dict[PeerId, bool] = field(default_factory=dict)
-    """The peers with an unanswered request. The value says whether a source to download from was
-    known when the request was made.
+    """The peers with an unanswered request. The value is True if, at the time of the request, some
+    peer was known to have the blob.
     """
     paused: dict[PeerId, float] = field(default_factory=dict)
     """The time until which each peer is not asked for this blob again."""
@@ -342,9 +342,9 @@ class CopyPlan:
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         could_copy = self._end_ask(peer, name)
-        # A peer that refuses is normally not asked again for a while. There is no pause if the blob
-        # had no source (a peer to download it from) at the time of the request but has one now,
-        # because a new request might succeed.
+        # A peer that refuses is normally not asked again for a while. The exception is a request
+        # that was made while the blob had no source (a peer to download it from). If the blob has a
+        # source now, a new request might succeed, so there is no pause.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
         self._requeue(name)

@@ -24,8 +24,8 @@ from grid.worker.segments import Segment, SegmentTable
 
 UNUSED_FUNCTIONS_MAX = 8
 """The number of functions that are kept after their stages are removed. A script's loop usually
-calls the same functions again, and keeping a function preserves any caches that it has built up in
-the workers.
+calls the same functions again. Keeping a function preserves any caches that it has built up in the
+workers.
 """
 
 

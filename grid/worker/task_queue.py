@@ -27,8 +27,8 @@ STEAL_RANGES_MAX = 64
 and this limit keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
-"""The least duration assumed for a task. If no stage has an estimate, all tasks get this duration,
-so stealing half of the queued run time means stealing half of the tasks.
+"""The least duration assumed for a task. If no stage has an estimate, all tasks get this duration.
+Half of the queued run time then equals half of the tasks.
 """
 
 
@@ -39,7 +39,8 @@ class TaskQueue:
         self.total = 0
         """The number of queued tasks."""
         self.placed: dict[int, Callable[[int, RangeSet, int], Range | None]] = {}
-        """A selection function for each stage whose tasks should run where their data is.
+        """The tasks of some stages should run where their data is. This dictionary has a selection
+        function for each such stage.
 
         `steal_tail` skips these stages. `take_head` calls `placed[stage](stage, queued, count)`,
         which returns the range to run next on this machine, or None.
@@ -84,7 +85,8 @@ class TaskQueue:
         seconds_of: Callable[[int], float | None],
         boundary: Callable[[int, int], int],
     ) -> list[TaskRange]:
-        """Remove and return tasks from the tail that make up about `share` of the queued run time.
+        """Remove and return tasks from the tail. Together they make up about `share` of the queued
+        run time.
 
         At least one task is taken if any can be stolen.
 

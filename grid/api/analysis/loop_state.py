@@ -12,7 +12,7 @@ one iteration to the next would silently be reset. In this example, `total` is s
         grid.checkpoint(step)
 
 This module runs in the script's process. It parses the loop's source to find the variables that are
-read before they are assigned, and ignores the variables whose values come from `grid.resume`. At
+read before they are assigned. It ignores variables that get their values from `grid.resume`. At
 each checkpoint it compares the remaining variables with their first values. A loop over a stream of
 records saves checkpoints automatically, and gets the same check.
 
@@ -66,9 +66,9 @@ class LoopState:
             else {name for name, value in values.items() if value is state}
         )
         # The statements between `resume` and the loop have not run yet, so we predict their effect.
-        # If a statement mentions restored state, all of its variables count as restored. If any
-        # other statement assigns a variable, we can predict the variable's value only if the
-        # statement assigns a literal.
+        # If a statement mentions restored state, all of its variables count as restored. For any
+        # other statement, we can predict a variable's value only if the statement assigns a
+        # literal.
         for statement in before:
             uses = list(_uses(statement))
             if statement is before[0] or _mentions(statement, restored):
@@ -122,8 +122,8 @@ class LoopState:
 
 
 def _statements(frame: FrameType, stream: bool) -> list[ast.stmt]:
-    """Return the statements from the frame's current statement up to the first one that saves a
-    checkpoint.
+    """Return a list of consecutive statements. It begins with the frame's current statement, and
+    ends with the first statement that saves a checkpoint.
 
     For a stream, return only the current statement. Return an empty list if the statements can't be
     found.
@@ -151,8 +151,8 @@ def _parse(source: str) -> ast.AST:
 
 
 def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """Yield the name of each variable in `node`, in the order of evaluation, with True for a read
-    and False for an assignment.
+    """Yield a pair for each use of a variable in `node`, in the order of evaluation. The pair holds
+    the variable's name, and True for a read or False for an assignment.
 
     Calls of `resume` are skipped, including their arguments.
     """
@@ -207,8 +207,8 @@ def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
 
 
 def _depends_on_state(loop: ast.For, restored: set[str]) -> bool:
-    """Return True if a restored variable may decide which iterations run, because a condition,
-    comparison or iterable mentions it.
+    """Return True if a restored variable may decide which iterations run. We assume so if a
+    condition, comparison or iterable in the loop mentions the variable.
     """
     parts = (getattr(node, field, None) for node in ast.walk(loop) for field in ("test", "iter"))
     comparisons = (node for node in ast.walk(loop) if isinstance(node, ast.Compare))

@@ -3,15 +3,15 @@
 Only the job's folder is synchronized between machines. A write to any other path is handled in one
 of two ways:
 
-- A sandbox has its own /tmp and home, called its private folders, which are deleted with it. Files
-  that are left there are returned to the user. Workers send them (`private.py`), and the script's
-  process collects them (`leftovers.py`).
+- A sandbox has its own /tmp and home, called its private folders. They are deleted with the
+  sandbox. Files that are left there are returned to the user. Workers send them (`private.py`), and
+  the script's process collects them (`leftovers.py`).
 - Any other file stays on the machine where the task ran. If that isn't the submitter's machine, the
   script prints a warning for each folder and machine. Only files that Python opens are noticed.
   There is no warning for temporary files, for the Python environment, or for hidden paths such as
   ~/.cache.
 
-The rest of the code reaches both mechanisms through `current`, which works in workers and in the
+The rest of the code reaches both mechanisms through `current`. It can be used in workers and in the
 script's process, with or without a sandbox.
 """
 
@@ -88,7 +88,7 @@ class Outside:
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """Mark the file at an absolute path as belonging to the running task, so that other workers
+        """Mark the file at an absolute path as belonging to the running task. Other workers then
         don't send the file with their results.
 
         Return True if the file was marked. That happens only in a worker, and only for a path in a
@@ -147,7 +147,8 @@ class Outside:
             self._journal.skip()
 
     def take(self) -> list[Change]:
-        """Return the warnings, and the files from private folders, to attach to a task's result.
+        """Return the changes to attach to a task's result: warnings, and files from private
+        folders.
 
         The files are found through inotify events, which are read together with those of the job's
         folder. The caller must therefore have polled the job's folder first.
@@ -156,8 +157,8 @@ class Outside:
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return True if this machine lacks a file that a task on another machine has left at or
-        below `path`.
+        """Return True if a file at or below `path` exists only elsewhere. A task on another machine
+        left that file, and this machine lacks it.
         """
         if (
             self._leftovers is None

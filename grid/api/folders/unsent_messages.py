@@ -17,8 +17,8 @@ from grid.api.folders import sandbox_messages
 from grid.ipc import wire
 
 CHAIN_MAX = 20
-"""The maximum number of exceptions that are followed in a chain of causes, which may contain a
-cycle.
+"""The maximum number of exceptions that are followed in a chain of causes. A limit is needed
+because the chain may contain a cycle.
 """
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an

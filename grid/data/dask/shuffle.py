@@ -1,11 +1,11 @@
 """Makes Dask's "disk" shuffle work across machines.
 
-The disk shuffle is Dask's default for merges, sorts and groups, and Dask chooses it before a
+The disk shuffle is Dask's default for merging, sorting and grouping. Dask chooses it before a
 scheduler sees the graph. Its tasks append rows to a partd, which is a key-value store in one
 temporary folder. On several machines, each reader would silently miss the rows that were written
 elsewhere. A task that ran twice would also add its rows twice.
 
-`nodes.py` therefore replaces the shuffle's three steps with the functions in this file, which keep
+`nodes.py` therefore replaces the shuffle's three steps with the functions in this file. They keep
 the rows in blobs (immutable values stored on the grid):
 
 1. A writer splits one input partition into a share for each output partition. It stores the shares
@@ -121,8 +121,8 @@ def _read_bag(
 FOLDERS = frozenset({"dask.dataframe.shuffle.maybe_buffered_partd", "partd.encode.Encode"})
 """The names of the callables with which Dask creates the partd.
 
-Their nodes in the task graph are replaced by None. If Dask uses a shuffle step that `STEPS` doesn't
-list, that step then fails for lack of a partd, instead of silently losing rows.
+Their nodes in the task graph are replaced by None. Dask might use a shuffle step that `STEPS`
+doesn't list. Such a step fails for lack of a partd, instead of silently losing rows.
 """
 STEPS: dict[str, Callable[..., Any]] = {
     "dask.dataframe.dask_expr._shuffle.DiskShuffle._shuffle_group": _write,

@@ -1,4 +1,4 @@
-"""Turns the paths, files, data frames and results that a user passes to `grid.sql` into `Table`s.
+"""Makes a `Table` from each path, file, data frame or result that a user passes to `grid.sql`.
 
 A `Table` is a list of Parquet files that every machine can read, so other formats are converted
 first. This code runs in the user's script. `sources/gather.py` calls it for every table that is not
@@ -111,8 +111,7 @@ def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
     README.
 
     If that leaves nothing, return all files. Raises SqlError if the files include a Delta or
-    Iceberg table, because such a table's data files also contain rows that were deleted or
-    replaced.
+    Iceberg table. The data files of such a table also contain rows that were deleted or replaced.
     """
     if (
         any(

@@ -2,8 +2,8 @@
 
 The command line sends these requests over a local socket to the peer, which is the grid's daemon on
 this machine. The handlers return plain data in the shapes that the commands print with `--json`.
-They work on any member of the grid, because `JobQueries` forwards each question to a peer that
-leads or stores the job.
+The commands can be run on any member of the grid. `JobQueries` forwards each question to a peer
+that leads or stores the job.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class Commands:
     async def secrets_changed(self, call: Call | None = None) -> Any:
         """Recompute this machine's tags after the user has added or removed a secret.
 
-        Tasks select machines by tags. Besides the tags that the user gave it, a machine has tags
-        for its own identity and for the secrets that it stores.
+        Tasks select machines by tags. A machine has the tags that the user gave it. It also has
+        tags for its own identity and for the secrets that it stores.
         """
         slots = self.services.slots
         slots.tags = slots.given_tags | own_tags(self.services.jobs.parent, self.services.me.hex())
@@ -231,8 +231,8 @@ class Commands:
     async def result_file(self, call: Call) -> Any:
         """Send the content of one of the job's output files.
 
-        The reply to `result` has an entry for each file. If the client passes the fields of that
-        entry as parameters, this handler need not fetch the list of files again.
+        The reply to `result` has an entry for each file. The client may pass the fields of that
+        entry as parameters. This handler then doesn't have to fetch the list of files again.
         """
         job, name = _job(call.params), str(call.params["name"])
         found: dict[str, Any] | None = call.params if "blob" in call.params else None

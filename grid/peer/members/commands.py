@@ -92,10 +92,10 @@ class MemberCommands:
     async def revoke(self, call: Call) -> Any:
         """Revoke the membership of the machine that the parameter "peer" names.
 
-        The machines that were admitted by that machine may be revoked with it (see
-        `dht.core.lineage.plan`), unless the parameter "keep" names them. The reply lists the
-        revoked machines and the kept ones. If "ask" is set and further machines would be revoked,
-        nothing is changed and only the lists are returned, so that the user can confirm.
+        That machine may have admitted others, and they may be revoked with it (see
+        `dht.core.lineage.plan`). The parameter "keep" names the machines to spare. The reply lists
+        the revoked machines and the kept ones. If "ask" is set and further machines would be
+        revoked, nothing is changed. The user can then review the lists and confirm.
         """
         member, params, directory = self.membership, call.params, self.directory
         self._need_admin("revoke")
@@ -131,8 +131,8 @@ class MemberCommands:
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
-        # A revocation holds at most KEYS_MAX keys. Machines whose keys don't fit lose their
-        # membership anyway, because they were admitted through a revoked machine and are not listed
+        # A revocation holds at most KEYS_MAX keys. Any further machines lose their membership
+        # anyway. They were admitted through a revoked machine, and the revocation doesn't list them
         # as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
@@ -143,8 +143,8 @@ class MemberCommands:
         return answer | {"told": await self.sync.spread()}
 
     def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
-        """Withdraw each invite that is still open and that one of the machines in `keys` used to
-        join.
+        """Withdraw the invites with which the machines in `keys` joined, if those invites are still
+        open.
 
         A revoked machine could otherwise use such an invite again, and rejoin with a new key.
         """

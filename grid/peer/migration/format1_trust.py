@@ -2,8 +2,8 @@
 
 Format 1 saved the arguments of `grid join --trust` in the settings file, as the user had typed
 them. The current format has a separate file with full ids, which `grid.peer.policy.trust` reads. An
-abbreviated id is resolved against the peer's saved contacts. An id that doesn't match exactly one
-contact is dropped with a warning.
+abbreviated id is resolved against the peer's saved contacts. If it matches no contact or several,
+it is dropped with a warning.
 """
 
 from __future__ import annotations

@@ -98,8 +98,8 @@ class RangeDone(Event, tag=4, frozen=True):
     from the earlier run. The default, -1, means the next free position.
     """
     blobs: tuple[tuple[int, tuple[Stored, ...]], ...] = ()
-    """The blobs that these tasks stored and that their results may refer to, listed by the task's
-    offset from `lo`.
+    """The blobs that these tasks stored. The tasks' results may refer to them. Each entry pairs a
+    task's offset from `lo` with that task's blobs.
     """
 
 
@@ -181,10 +181,10 @@ class Told(Event, tag=10, frozen=True):
 class Confirmed(Event, tag=11, frozen=True):
     """This history of the job is confirmed as the valid one, so all of its output may be shown.
 
-    If a majority of the machines with the log is lost, the survivors continue the job but hold back
-    its output, because the missing machines might be running the job too. The survivors' leader
-    logs this event when enough of the missing machines have joined the survivors, or when the
-    leader has waited for them long enough.
+    If most machines with the log are lost, the survivors continue the job. They hold back its
+    output, because the missing machines might be running the job too. The survivors' leader logs
+    this event when enough of the missing machines have joined the survivors. It also does so when
+    it has waited long enough for them.
     """
 
 

@@ -1,10 +1,10 @@
-"""Suppresses the output of a restarted script that the user has already seen.
+"""Keeps a restarted script from repeating output that the user has already seen.
 
 When a job's leader dies, the new leader runs the script again from the start, and the script prints
 everything again. This module drops as many bytes as were already shown, and compares them with the
 earlier output. Output that was shown can't be taken back, even if the new output differs from it.
-In that case, showing resumes at the start of the next full line of the new output, and `differs` is
-set so that the caller can notify the user.
+In that case, the new output is shown from the start of its next full line. `differs` is also set,
+so that the caller can notify the user.
 
 This module does no I/O.
 """
@@ -24,8 +24,9 @@ class ReplayedOutput:
     ) -> None:
         """Prepare to skip the `length` bytes that were already shown.
 
-        `released(at, size)` reads those bytes. `notes` gives the byte ranges of the grid's own
-        notices among them, which the script did not write and will not repeat.
+        `released(at, size)` reads those bytes. Some of them may be the grid's own notices, and
+        `notes` gives the byte ranges of those notices. The script did not write the notices and
+        will not repeat them.
         """
         self._notes = sorted(notes)
         self.length = length - sum(hi - lo for lo, hi in self._notes)

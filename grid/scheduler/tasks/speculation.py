@@ -1,22 +1,23 @@
 """Finds late tasks to start a second time, so that a slow or paused peer does not hold up a job.
 
-This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. When
-a stage (the tasks of one `map` or one function) has no queued tasks left, a peer with an idle slot
-(capacity for one task) runs a copy of the task that has been late for longest.
+This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. A
+stage is the tasks of one `map` or one function, and a slot is a peer's capacity for one task.
+Copying begins when a stage has no queued tasks left. A peer with an idle slot then runs a copy of
+the task that has been late for longest.
 
 - A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
   than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
-  more, we can't tell which are running, so they all become late when the peer finishes no task
-  within the time limit.
+  more, we can't tell which are running. They all become late when the peer finishes no task within
+  that time limit.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
   transfer may take longer than running the task again. The leader's own idle slots then run such
   tasks again, starting with those whose results would arrive last.
-- A task runs on at most two peers besides the leader. The leader may always start a third copy,
-  because the two other peers may both still be waiting for arguments that the leader already has.
+- A task runs on at most two peers besides the leader. The leader may always start a third copy. The
+  reason is that both other peers may still be waiting for arguments that the leader already has.
 - A task with side effects (`pure=False`) is never copied. Neither is a task that waits for other
   tasks that it has started.
-- The first result counts. The peer that is still running the task is asked to drop it at that
-  peer's next heartbeat.
+- The first result counts. Another peer may still be running the task. At its next heartbeat, that
+  peer is asked to drop the task.
 """
 
 from __future__ import annotations
@@ -83,8 +84,8 @@ class Speculator:
         """The most recently reported seconds per task, by stage."""
         self._since_s: dict[tuple[PeerId, int, int], float] = {}
         """The time at which a task was first seen running, keyed by (peer, stage, task). For a peer
-        with queued tasks, the key (peer, ALL, ALL) holds the start of the period in which the peer
-        has finished no task.
+        with queued tasks, the key (peer, ALL, ALL) holds the time since which the peer has finished
+        no task.
         """
         self._late: list[tuple[float, PeerId, TaskRange]] = []
         """The late tasks that any peer may copy, as (start time, current holder, tasks), oldest
@@ -98,8 +99,8 @@ class Speculator:
         - Late tasks that two peers other than the leader already hold.
         """
         self._stalled: set[PeerId] = set()
-        """The peers that have queued tasks, but have finished no task in the time after which a
-        task counts as late.
+        """The peers that have queued tasks but have finished none for too long. The time limit is
+        the same as for a late task.
         """
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
@@ -200,8 +201,8 @@ class Speculator:
             stage = self._ledger.stage(index)
             barred[index].update(stage.settled.intersect(lo, hi))
             for part in never[index].intersect(lo, min(hi, stage.declared)):
-                # `add` returns only new parts, so a task is yielded once even if both peers are
-                # late with it.
+                # `add` returns only new parts, so a task is yielded only once even if it is late on
+                # both peers.
                 for rest in barred[index].add(*part):
                     yield since, peer, TaskRange(index, *rest)
 
@@ -209,7 +210,8 @@ class Speculator:
         """Return the tasks that must not be copied, by stage.
 
         Each of `tables` lists the tasks that one peer holds. A task must not be copied if it
-        appears in two tables, or if it is waiting for other tasks that it has started.
+        appears in two tables. The same applies to a task that is waiting for other tasks that it
+        has started.
         """
         never: defaultdict[int, RangeSet] = defaultdict(RangeSet)
         seen: defaultdict[int, RangeSet] = defaultdict(RangeSet)

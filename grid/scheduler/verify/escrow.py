@@ -1,11 +1,11 @@
-"""Holds a peer's results back until spot checks of that peer have passed, in a job with `--verify`.
+"""In a job with `--verify`, holds a peer's results back until the peer has passed spot checks.
 
 A result is checked by running its task again on another machine. Once a peer has earned trust, only
-a sample of its results is checked, so a lying peer may send several results before it is caught. A
-result that is still held at that point can be computed again, but a result that the script has seen
-can't be taken back. Each result therefore waits until the checks of the same peer's earlier
-results, and of its own batch, have finished. For a short time, it also waits for the checks of the
-results that the peer sends next.
+a sample of its results is checked. A lying peer may therefore send several results before it is
+caught. A result that is still held at that point can be computed again. A result that the script
+has seen can't be taken back. Each result therefore waits for the checks of its own batch and of the
+peer's earlier results. For a short time, it also waits for the checks of the results that the peer
+sends next.
 
 The `Validator` keeps one escrow for each peer and stage (the tasks of one `map` or one submitted
 function). This module does no I/O.
@@ -23,13 +23,13 @@ from dht.core.identity import PeerId
 from grid.scheduler.verify.ruling import Ruling, Vote
 
 LAG_RESULTS: Final = 128
-"""A result waits for the checks of this many later results. With `--verify quorum:N`, a peer that
-falsifies every second result is then caught before any of its lies is released, in all but 1 of
-4,000 cases.
+"""A result waits for the checks of this many later results. For example, `--verify quorum:N` checks
+1 in 8 results of a trusted peer. If the peer falsifies every second result, each result exposes it
+with a probability of 1/16. The chance that 128 results all fail to expose it is about 1 in 4,000.
 """
 LAG_S: Final = 3.0
 """A result waits at most this long for later results. The wait is short because a user may be
-watching the job, and because held results are lost if another peer has to take the job over.
+watching the job. Also, held results are lost if another peer has to take the job over.
 """
 
 

@@ -8,8 +8,8 @@ share one read-only environment.
 - A file lock, called the build lock, allows only one build at a time in each cache folder, even
   across processes.
 - A build can continue after its job has ended, so that the next job with those packages benefits.
-- Each environment has a marker file. Jobs hold a shared file lock on the marker, which
-  prevents the environment from being evicted while a job runs in it.
+- Each environment has a marker file. A running job holds a shared file lock on the marker. The lock
+  prevents the environment from being evicted.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ ENVIRONMENTS_MAX: Final = 16
 and uv's own cache makes rebuilding them cheap.
 """
 OWN_PACKAGES: Final = ("cloudpickle", "msgspec")
-"""The packages that this project itself needs in a job's processes. If a job uses another Python
-version than the daemon, they are installed in the job's environment, because the daemon's copies
-would not load there.
+"""The packages that this project itself needs in a job's processes. A job may use another Python
+version than the daemon, and the daemon's copies would not load under that version. For such a job,
+these packages are installed in the job's environment.
 """
 BUILD_S_MAX: Final = 900.0
 """The time limit for a build. It allows for large wheels over a slow connection."""
@@ -326,8 +326,8 @@ async def _build(
             )
             install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
             # Install OWN_PACKAGES first. This step runs outside the sandbox, and uv starts the
-            # environment's Python, which could run untrusted code if the job's packages were
-            # already installed.
+            # environment's Python. If the job's packages were already installed, that Python could
+            # run their untrusted code.
             if python != python_minor():
                 # This import is late because it would add 10 ms to every start of the daemon.
                 from importlib import metadata
