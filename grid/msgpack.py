@@ -42,7 +42,7 @@ class Encoder:
             )
 
     def _extended(self, value: Any) -> Any:
-        """Return a copy of `value` in which extensions replace the text that UTF-8 cannot
+        """Return a copy of `value` with a msgpack extension in place of any text that UTF-8 cannot
         encode.
         """
         match value:

@@ -17,8 +17,9 @@ from cli.display.console import console
 from dht.core.rates import Buckets
 
 WARNINGS = (1 / 60, 20)
-"""The rate limit for the warnings and errors that one line of source code logs, as (entries per
-second, burst size). The rate is low because the first few entries of a kind are enough.
+"""The rate limit for warnings and errors, as (entries per second, burst size). It applies to each
+logging call in the source separately. The rate is low because the first few entries of a kind are
+enough.
 """
 NOTES = (1.0, 200)
 """The rate and burst size for informational entries. Both are higher than in `WARNINGS`, because a

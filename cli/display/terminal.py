@@ -38,11 +38,13 @@ def visible(text: str) -> str:
 
 
 class Screen:
-    """The terminal state that a job has changed. The filters for stdout and stderr share it."""
+    """Tracks a job's changes to the terminal. The filters for stdout and stderr share one
+    `Screen`.
+    """
 
     def __init__(self) -> None:
         self.rows = 0
-        """The number of lines above the cursor that the job has written, and so may redraw."""
+        """The job has written this many lines above the cursor, and is allowed to redraw them."""
         self._coloured = False
         self._cursor_hidden = False
 

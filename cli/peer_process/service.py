@@ -1,7 +1,7 @@
 """Manages the systemd user unit that starts the peer (the grid's daemon) when the machine boots.
 
-`grid join --service` installs the unit, and `grid leave` removes it. The invite that lets a machine
-join a grid is a secret, and must not appear in the unit file or in systemd's journal. The command
+`grid join --service` installs the unit, and `grid leave` removes it. A machine joins a grid with a
+secret invite. The invite must not appear in the unit file or in systemd's journal. The command
 therefore joins the grid before it starts the unit, so that the unit needs no invite.
 """
 

@@ -1,16 +1,17 @@
-"""Rate limits that `dht.kademlia.rpc` applies to incoming DHT requests before verifying them.
+"""Rate limits for incoming DHT requests. `dht.kademlia.rpc` applies them before it verifies a
+request.
 
 Verifying a signature and signing the answer are most of a request's cost, so the limits must apply
 first. At that point, the sender's key is unverified. The only cheap evidence is an address token,
 which shows that the sender receives datagrams at its source address (see `dht.core.tokens`).
 
-- Members and strangers (senders with unknown keys) have separate allowances. A flood from
-  strangers therefore cannot use up a member's allowance, even if it comes from the member's
-  machine.
-- A request that has a member's key, but lacks a token or comes from a new address, gets a small
-  allowance for that key. Beyond that allowance, it counts as a stranger's request.
+- Members and strangers (senders with unknown keys) have separate allowances. A flood from strangers
+  therefore cannot use up a member's allowance, even if it comes from the member's machine.
+- A request may have a member's key, but lack a token or come from a new address. Each key has a
+  small allowance for such requests. Beyond that allowance, a request counts as a stranger's
+  request.
 
-Each limit below is a pair of requests per second and burst size.
+Each limit below is a pair: (requests per second, burst size).
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from dht.core.rates import Buckets, source_of
 from dht.network import Address
 
 MEMBER = (1_000.0, 4_000)
-"""The limit for a member at its known address. One lookup by that member sends this peer between 1
-and 65 requests.
+"""The limit for a member at its known address. During one lookup, a member sends between 1 and 65
+requests to this peer.
 """
 NEWCOMER = (10.0, 50)
 """The limit, per member, for requests that carry the member's key but lack a token or come from a
@@ -74,8 +75,8 @@ class Throttle:
     def allows_stranger(self, address: Address, has_token: bool, now_s: float) -> bool:
         """Count a request against three limits: `SOCKET`, `SOURCE` and `STRANGERS`.
 
-        A refused request counts against none of them. A sender that exceeds the limit for its own
-        port therefore cannot use up the two limits that it shares with other senders.
+        A refused request counts against none of them. A sender that exceeds `SOCKET` therefore
+        cannot use up `SOURCE` or `STRANGERS`, which other senders share.
         """
         source = source_of(address[0]), has_token
         shares = ((self._sockets, address), (self._sources, source), (self._strangers, has_token))

@@ -1,20 +1,21 @@
-"""Caches the objects that `grid.Ref`s stand for, and keeps one task's changes from other tasks.
+"""Caches the objects that `grid.Ref`s stand for, and hides one task's changes to them from other
+tasks.
 
 `grid.put` stores an object's pickle as a blob, which is a file named by the hash of its content.
 `Ref.get` loads the object through this cache, in scripts and in workers.
 
-Every task must find a stored object as it was stored. The obvious way is to unpickle it for each
-task, which is done for most objects. Unpickling takes microseconds for a small object. It is as
-fast for large arrays and data frames, whose contents are memory-mapped from the blob's file.
+Every task must get a stored object unmodified. Most objects are therefore simply unpickled again
+for each task. Unpickling takes microseconds for a small object. It is as fast for large arrays and
+data frames, whose contents are memory-mapped from the blob's file.
 
 A dict with a million keys, however, takes a large fraction of a second to unpickle, and a map may
 have thousands of tasks that each look up one key. A worker therefore *reuses* an object that is
-slow to load. It computes the object's fingerprint, which is a hash of its contents, once. Before
-the next task gets the object, the worker computes the fingerprint again and compares the two. If
-the object has changed, it is loaded again.
+slow to load. After loading the object, the worker computes a hash of its contents, called the
+fingerprint. Before the next task gets the object, the worker computes the fingerprint again and
+compares the two. If the object has changed, it is loaded again.
 
-Even a fingerprint takes far longer than a very short task. Such tasks get the object *unchecked*,
-and one comparison covers all of them, just before their results leave the worker (`verify`). If the
+Even a fingerprint takes far longer than a very short task. Such tasks get the object *unchecked*.
+One comparison covers all of them, just before their results leave the worker (`verify`). If the
 object has changed by then, some of those tasks may have seen the change. The worker and those
 results are discarded, and the tasks run again with a comparison before every task.
 
@@ -77,9 +78,7 @@ class RefCache:
 
     def __init__(self) -> None:
         self.running_task: Callable[[], object] = lambda: None
-        """A function that returns a value which identifies the task that is running in this
-        process.
-        """
+        """A function that returns an identifier for this process's current task."""
         self.reuses = False
         """True if objects may be reused, which is the case in workers. A worker runs one task at a
         time, so a task has finished with an object when the next task asks for it.
@@ -91,7 +90,7 @@ class RefCache:
         `checks_late` is true. Many short tasks share these costs.
 
         The worker subtracts this value from the measured time of its tasks, and then resets the
-        value. Otherwise the tasks would seem slow and be sent in small batches, each of which needs
+        value. Otherwise the tasks would seem slow and be sent in small batches. Each batch needs
         its own comparison.
         """
         self.is_warming_up = False

@@ -25,8 +25,8 @@ class SharedReader(io.BufferedReader):
         self._sought: tuple[int, int] | None = None
         """The thread and position of the latest `seek`, or None once a `read` has followed it."""
         self._overtaken: dict[int, int] = {}
-        """The position that each overtaken thread asked for. A thread is overtaken if another
-        thread calls `seek` between the first thread's `seek` and `read`.
+        """The position that each overtaken thread asked for. Thread A is overtaken if thread B
+        calls `seek` between A's `seek` and A's `read`.
         """
 
     def seek(self, offset: int, whence: int = os.SEEK_SET, /) -> int:

@@ -36,7 +36,7 @@ from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobUnavailable
 from grid.storage.blobs.transfer import READ_S_PER_BYTE
 
 CACHED_MAX: Final = 4_096
-"""The number of cached blobs for which we remember when they were last verified."""
+"""We remember the time of the last verification for at most this many cached blobs."""
 NO_ROOM: Final = (
     "there is no room for the file's copies: see grid fsck, then remove files or add storage: "
     "grid leave; grid join -d --storage SIZE"
@@ -113,7 +113,7 @@ class Contents:
 
         Peers that already hold a blob are asked first. If a peer fails, the next one is tried, but
         no peer is asked twice for the same blob. Raises OSError if a file got no copy on another
-        machine, or no copy at all when this machine is alone.
+        machine. If no other connected machine stores files, a copy on this machine is enough.
         """
         peers = self._node.peers
         plan = Plan(statuses := await peers.recent())
@@ -149,8 +149,9 @@ class Contents:
     ) -> Path:
         """Return the path of a file that contains either the whole blob or the requested range.
 
-        If `into` is given and the blob is large and not on this peer, only the range is downloaded.
-        The range is written to `into`, and that path is returned. Raises OSError or StoreFull.
+        A large blob may be missing from this peer. If `into` is given, only the range is then
+        downloaded. The range is written to `into`, and that path is returned. Raises OSError or
+        StoreFull.
         """
         node = self._node
         node.holdings.lend(blob)
@@ -189,8 +190,8 @@ class Contents:
     async def _here(self, blob: BlobId) -> Path | None:
         """Return the path of the blob in this peer's store, or None if it is absent or damaged.
 
-        If this peer is not one of the blob's holders and merely has it cached, the blob is hashed
-        again whenever its ctime has changed, and at least once every TRUST_S seconds.
+        This peer may have a cached copy without being one of the blob's holders. Such a copy is
+        hashed again whenever its ctime has changed, and at least once every TRUST_S seconds.
         """
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:

@@ -86,7 +86,8 @@ class Submission:
     """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
     """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
-    are no such files, or if the script never checks whether a file exists and never lists a folder.
+    are no such files. It is also None if the script neither lists folders nor checks whether files
+    exist.
     """
     lay_out: bool = False
     """True if each machine must download all input files before its first task. Otherwise a machine
@@ -211,8 +212,8 @@ def _begins(word: str, name: str) -> bool:
 def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
     """Add a note about dotfiles that the script mentions, because dotfiles are never sent.
 
-    Raises PackError if one of them is `.env` and the user has passed no environment variables to
-    the job, because the script would then silently run without its settings.
+    Raises PackError if the script mentions `.env` but the user has passed no environment variables.
+    The script would otherwise silently run without its settings.
     """
     names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
     if any(os.path.basename(name) == ".env" for name in names) and not env:
@@ -280,8 +281,8 @@ def _snapshot(
 
     The code must fit into the archive, or PackError is raised. The remaining room goes first to the
     input files in `inputs`, then to the data files of local packages, and then to the files that
-    the source mentions. PackError is also raised if the script lists the files of a folder that
-    does not fit, because the script would then silently give a wrong result.
+    the source mentions. PackError is also raised if the script lists a folder that is too large for
+    the archive. The script would otherwise silently give a wrong result.
     """
     code = {collector.script, *(path for path in modules if path.suffix in CODE)}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
@@ -342,7 +343,7 @@ def _snapshot(
 def _opens_inputs_by_path(
     snapshot: archive.FolderSnapshot, collector: FileCollector, inputs: Mapping[str, int]
 ) -> bool:
-    """Return whether the script may open, by path, an input file that is not in the archive.
+    """Return whether the script might open an unarchived input file directly by its path.
 
     Such a file must be on disk before a task starts, whereas `grid.files` downloads on demand.
     """

@@ -73,20 +73,21 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     memory_bytes: int = 0
     tags: tuple[str, ...] = ()
     replicas: int = 5
-    """The number of peers that store the job's log (the record of its calls, results and output).
+    """The number of peers that store a replica of the job's log. The log records calls, results and
+    output.
 
     The default is based on the highest measured rate at which peers leave a network. At that rate,
     a group of five long-running peers has a 3 % chance of losing its majority within 24 hours. For
     three random peers, the chance is 60 %.
     """
     strict: bool = False
-    """True if the job must pause when most of the peers that store its log are unreachable.
-    Otherwise the job continues on the remaining peers.
+    """True if the job must pause while most replicas of its log are unreachable. Otherwise the job
+    continues on the remaining peers.
     """
     alone_after_s: float = 120.0
-    """The time for which output is withheld when most of the peers that store the log are
-    unreachable. The unreachable peers might be continuing the job and showing different output. The
-    default gives a laptop that wakes from sleep enough time to reconnect.
+    """Output is withheld for this long if most of the log's replicas are unreachable. The
+    unreachable peers might be continuing the job and showing different output. The default gives a
+    laptop that wakes from sleep enough time to reconnect.
     """
     network: bool = False
     """True if the job may use the network."""
@@ -135,10 +136,13 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     lay_out: bool = False
     """True if a peer must download all input files before it runs its first task. Otherwise a peer
-    that only runs tasks downloads a file when a task receives that file as an argument.
+    that only runs tasks downloads on demand. It fetches a file when a task receives the file as an
+    argument.
     """
     unsent: BlobRef | None = None
-    """A JSON list of the files next to the script that were not sent, named as in the archive."""
+    """A JSON list of the unsent files next to the script. Their paths have the same form as paths
+    in the archive `code`.
+    """
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `sealing.py`."""
     needs: features.Names = ()
@@ -261,9 +265,7 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     stdout_bytes: int = 0
     stderr_bytes: int = 0
     recovered: bool = False
-    """True if the job continued on the survivors after most of the peers that stored its log were
-    lost.
-    """
+    """True if the job lost most replicas of its log and continued on the surviving peers."""
     signal: int = 0
     """The number of the signal that killed the script, or 0."""
     code: str = ""

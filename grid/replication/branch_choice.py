@@ -6,28 +6,28 @@ survivors open a branch, which is a new group that starts from a copy of the log
 several histories. Raft cannot choose between them, because each is a separate group. The wrong
 choice could delete the last copy of the job, or contradict output that a user has seen.
 
-The approach: each leader regularly sends announcements to the whole grid, and
-`grid.protocol.branches.wins` ranks two histories by their announcements in the same way on every
-peer. `ReplicaManager` consults this module before it stops or replaces a replica (this peer's copy
-of one history). The module adds these safeguards to the ranking:
+The approach: each leader regularly sends announcements to the whole grid.
+`grid.protocol.branches.wins` ranks two histories by their announcements, and every peer gets the
+same ranking. `ReplicaManager` consults this module before it stops or replaces a replica (this
+peer's copy of one history). The module adds these safeguards to the ranking:
 
 - If a replica still hears from its leader, its group evidently has a majority. Such a replica
   refuses to join another branch. It also does not yield (stop and make way) to a branch that was
   forked from its history.
-- A replica does not yield to a branch that was forked from its history if the branch lacks entries
-  that the replica has committed, because a user may already have seen the output in those entries.
+- A branch forked from a replica's history may lack entries that the replica has committed. The
+  replica does not yield to such a branch, because a user may have seen those entries' output.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
-The first two safeguards do not keep a replica from yielding to a branch in which, according to an
-announcement, the job has already ended. In that case, the ranking alone decides.
+An announcement may say that the job has already ended in a branch. The first two safeguards then
+don't keep a replica from yielding to that branch. The ranking alone decides.
 
 The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
 data.
 
 For example, peer C is cut off from peers A and B, and opens a branch. A and B still have a
-majority, and continue. When the network heals, C receives an announcement from A that is newer than
-the point at which it branched. C checks that A still leads, and then deletes its own branch.
+majority, and continue. When the network heals, C receives an announcement from A. The announcement
+is newer than the start of C's branch. C checks that A still leads, and then deletes its own branch.
 """
 
 from __future__ import annotations
@@ -49,8 +49,7 @@ from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
 ORPHANED_S: Final = RECOVERY_S - 1.0
-"""The time for which a replica must have been without a leader before it lets another member open a
-branch.
+"""A replica lets another member open a branch only after this much time without a leader.
 
 The member that opens the branch waits slightly longer (RECOVERY_S). That member may have missed the
 leader's last heartbeats, and so started its wait earlier than this replica. Without the margin, it
@@ -75,8 +74,11 @@ class BranchChoice:
         """Return whether `peer` is allowed to stop or replace `replica`.
 
         The group's leader is always allowed to. A current or former member of the group is allowed
-        to in three cases: that member was the job's first leader, the replica has not received any
-        data yet, or the replica has lost its leader.
+        to in three cases:
+
+        - That member was the job's first leader.
+        - The replica has not received any data yet.
+        - The replica has lost its leader.
         """
         if peer == replica.leader or self._is_announced(peer, replica.job, replica.branch):
             return True
@@ -105,8 +107,8 @@ class BranchChoice:
         return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
 
     def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
-        """Check a request from `peer` that this peer keep a replica of a job for which it has no
-        data yet.
+        """Check `peer`'s request to create a replica here, when this peer has no data for the job
+        yet.
 
         Raises RefusedError if a peer other than `peer` has recently announced that it leads the
         job.
@@ -116,8 +118,7 @@ class BranchChoice:
             raise RefusedError("another peer leads the job")
 
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
-        """Check a request from `peer` that this peer keep a replica of `branch` in place of
-        `replica`.
+        """Check `peer`'s request to replace `replica` with a replica of `branch`.
 
         Raises RefusedError if `replica` must stay.
         """
@@ -148,8 +149,9 @@ class BranchChoice:
             )
 
     def settle(self, replica: Replica, held: Iterable[Replica]) -> None:
-        """Compare `replica`, which has just received its data, with each other replica in `held`,
-        and stop the loser of each comparison. `held` are this peer's replicas of the same job.
+        """Compare `replica` with each other replica in `held`, and stop the loser of each
+        comparison. Call this when `replica` has just received its data. `held` are this peer's
+        replicas of the same job.
         """
         for other in held:
             if other is replica or other.fate:
@@ -220,8 +222,8 @@ class BranchChoice:
 
 
 def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool) -> Surveyed:
-    """Return this peer's answer to a survey, in which another peer asks about this peer's replica
-    of one history of a job.
+    """Return this peer's answer to a survey. A survey asks about this peer's replica of one history
+    of a job.
 
     `held` are this peer's replicas of the job, and `final` is true if this peer has stored the
     job's outcome. `steady` is true if the replica has had a leader without a long break (see

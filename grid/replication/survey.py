@@ -6,16 +6,17 @@ therefore open a branch, which is a new Raft group that starts from a copy of th
 However, they cannot tell dead machines from a network partition, so the old group may still be
 running elsewhere. Branches should thus be rare, and should start from the best log available.
 
-The approach: a member that has heard no leader for a while asks the others where their logs end and
-whether they hear a leader. This is called a survey. The member then decides from the answers:
+The approach: a member starts a survey when it has not heard from a leader for a while. It asks the
+others where their logs end and whether they hear a leader. The member then decides from the
+answers:
 
 1. If any survivor hears a leader, the member waits, because the group is alive.
 2. If the survivors include a majority of the voters, the member waits for them to elect a leader.
 3. Otherwise the survivor with the most up-to-date log opens the branch, and the others wait to be
    added to it. Logs are compared as in a Raft election: by last term, then by last index.
 
-The invariant: survivors that get the same answers choose the same member to open the branch
-(the opener), and the opener's log holds every committed entry that any survivor has.
+The invariant: survivors that get the same answers choose the same member to open the branch (the
+opener), and the opener's log holds every committed entry that any survivor has.
 
 For example, a group has the voters A to E, and A, B and C are switched off. D's log ends at entry
 40 and E's at entry 42 of the same term. Both count two of five voters, and both choose E. E opens a
@@ -44,8 +45,8 @@ ANNOUNCEMENT_SLACK: Final = 3
 opened.
 
 A leader regularly sends numbered announcements to the whole grid. The next few to arrive may have
-been sent before the leader died, so they do not prove that it is alive. The old group counts as
-alive only when an announcement arrives whose number is beyond those few.
+been sent before the leader died, so they do not prove that it is alive. Only an announcement with a
+higher number than those few proves that the old group is alive.
 """
 
 
@@ -100,9 +101,8 @@ def judge(
 ) -> Verdict:
     """Apply `decide` to a job's group, given the `answers` of the other members.
 
-    `log_end` is the term and index of this member's last entry. No branch is opened if a member
-    knows that the job has ended, or if the job's submitter forbade branches with the `strict`
-    option.
+    `log_end` is the term and index of this member's last entry. No branch is opened if any member
+    reports that the job has ended. The submitter can also forbid branches with the `strict` option.
     """
     # An incarnation is a random number that identifies one stored copy of the log. A peer that
     # answers with a different incarnation has lost its copy, so it doesn't count as a survivor.

@@ -5,8 +5,8 @@ on the job's leader keeps one `Delivery` for each stage. An ordered stage delive
 the order of its tasks, without gaps. An unordered stage delivers them as they arrive. Each task is
 delivered once.
 
-The reader may be slow, so there is flow control. Delivery pauses while the bytes that were sent but
-not yet consumed reach a limit, the credit (`CREDIT_BYTES`). The last item before the pause may
+The reader may be slow, so there is flow control. The credit (`CREDIT_BYTES`) limits how many bytes
+can be sent but not yet consumed. Delivery pauses at that limit. The last item before the pause may
 exceed the credit, so an item of any size can be delivered.
 
 This module does no I/O, and never looks inside an item.
@@ -49,7 +49,9 @@ class Delivery(Generic[T]):
             self._queue.append((lo, hi, size, item))
 
     def ready(self) -> Iterator[tuple[int, int, T]]:
-        """Remove and yield each (lo, hi, item) that the order and the credit allow to be sent."""
+        """Remove and yield each (lo, hi, item) that can be sent now, given the order and the
+        credit.
+        """
         while self.underway_bytes < self._credit_bytes:
             if self._ordered:
                 entry = self._waiting.pop(self.next, None)

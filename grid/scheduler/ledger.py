@@ -86,7 +86,7 @@ class Ledger:
 
     @property
     def unsettled(self) -> int:
-        """The number of declared tasks in all stages that are not settled."""
+        """The number of declared but unsettled tasks, summed over all stages."""
         count = 0
         for stage in self.live if len(self._live) > 1 else self._live.values():
             count += stage.unsettled

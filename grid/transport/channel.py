@@ -4,10 +4,10 @@ The peer that connects calls `initiate`, and the peer that accepts calls `respon
 `SecureChannel`, which sends and receives encrypted byte strings called records.
 
 Each side first sends a plaintext preamble with a magic number and its protocol version. The three
-messages of a Noise XX handshake follow, each with a 16-bit length prefix. The second and third
-contain their sender's hello, which proves its identity (see `grid.transport.hello`). Records
-follow, each with a 32-bit length prefix. The responder's first record is its verdict, which accepts
-or refuses the connection.
+messages of a Noise XX handshake follow, each with a 16-bit length prefix. The second and third each
+contain a hello, which proves the sender's identity (see `grid.transport.hello`). Records follow,
+each with a 32-bit length prefix. The responder's first record is its verdict, which accepts or
+refuses the connection.
 
 - The initiator verifies the responder's membership before it reveals its own identity.
 - The first message has a tag that is keyed with the grid's id, like WireGuard's `mac1`. Without a
@@ -251,8 +251,8 @@ async def respond(
 ) -> SecureChannel:
     """Run the handshake as the side that accepts. Raises HandshakeError after closing the stream.
 
-    The returned channel's hello proves only that the initiator holds the key that the hello names.
-    The caller must check the initiator's membership or invite, and then send a verdict. `turn` is
+    The returned channel's hello names a key, and proves only that the initiator holds this key. The
+    caller must check the initiator's membership or invite, and then send a verdict. `turn` is
     awaited before any expensive cryptography, so that the caller can limit the rate of handshakes.
     """
     async with _guarded(stream):

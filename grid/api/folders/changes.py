@@ -7,7 +7,7 @@ directions use the `Change` records that are defined here.
 Tasks run in parallel and their results arrive in any order, but the caller's folder should end up
 as if the tasks had run one after another. `Arrivals` merges their changes by these rules:
 
-- If two tasks overwrite the same file, the version of the task that was called later wins.
+- If two tasks overwrite the same file, the task that was called later wins.
 - If several tasks append to a file, their bytes appear in the order of the calls.
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
   so that no update is lost silently.
@@ -68,17 +68,17 @@ LEFTOVER: Final = -3
 JSON, or b"" if the task has removed the file.
 """
 MAP_BYTES: Final = 64 << 10
-"""The size from which a file's contents are memory-mapped instead of read."""
+"""Contents of at least this size are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
 """The maximum number of files that are mapped at once. Each mapping holds a descriptor, so further
 files are read instead.
 """
 INPUT_BYTES_COPIED: Final = 64 << 20
-"""The total size of the job's input files that each process copies. Any further input files remain
+"""Each process copies the job's input files up to this total size. Any further input files remain
 symbolic links.
 """
 STEP_NS: Final = 1_000
-"""The least difference between the modification times of two files that are written in sequence.
+"""If two files are written in sequence, their modification times differ by at least this much.
 
 The kernel's clock is so coarse that both files could otherwise get the same time.
 """
@@ -187,7 +187,8 @@ def now_ns() -> int:
 def scan(
     root: str, below: str = "", entering: Callable[[str], None] | None = None
 ) -> dict[str, State]:
-    """Return the state of everything in the subfolder `below`, by name relative to `root`.
+    """Return the `State` of everything in the subfolder `below`. The keys are paths relative to
+    `root`.
 
     Each folder precedes its contents, and `__pycache__` is skipped. `entering` is called with the
     name of each folder just before that folder is listed.
@@ -385,8 +386,7 @@ def _keep_order(path: str, time_ns: int) -> None:
     """Set a file's modification time to `time_ns`.
 
     If `time_ns` is 0, ensure instead that the file is newer than the last file for which `time_ns`
-    was also 0. A script that sorts files by time then sees them in the order in which their changes
-    were applied.
+    was also 0. Sorting the files by time then gives the order in which their changes were applied.
     """
     global _made_ns
     if not time_ns:
@@ -437,9 +437,8 @@ class Arrivals:
     def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
         """Apply the changes of the task at position `key`.
 
-        With `keep_links`, an existing link to a folder is not replaced by a folder that the task
-        has created. This protects links in the user's own folder, because the task did not know
-        that they exist.
+        A task may create a folder where `root` has a link to a folder. With `keep_links`, the link
+        stays. This protects links in the user's own folder, which the task did not know about.
 
         Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
@@ -529,9 +528,10 @@ class Arrivals:
     def _check(self, change: Change) -> None:
         """Raise GridError if the file has changed since the version that this EDIT started from.
 
-        Two tasks that create the same new file with identical contents, such as a cache, only cause
-        a warning. If the file existed before the tasks ran, they conflict even if they produce
-        identical contents: each task has added something, and one of the additions would be lost.
+        Two tasks may create the same new file with identical contents, for example a cache. That
+        only causes a warning. If the file existed before the tasks ran, they conflict even if they
+        produce identical contents. Each task has added something, and one of the additions would be
+        lost.
         """
         path = path_of(self._root, change.name)
         now = digest(path) if state_of(path) else b""

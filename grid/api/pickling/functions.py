@@ -1,4 +1,4 @@
-"""Converts the function of a task to the bytes that are sent to workers, and back.
+"""Serializes a task's function for sending to workers, and loads it again.
 
 A function may depend on the state of the process that submitted it, such as the script's globals or
 a library's settings (see `grid.api.session.process_state`). A worker must apply that state before

@@ -2,7 +2,8 @@
 
 `peergrid.pth` imports this module at the start of every Python program in the environment, so it
 must be cheap. It only installs an import hook. When the program imports joblib or Dask, the hook
-runs `grid/data/hooks.py`, which it loads by path so that the package `grid` is still not imported.
+runs `grid/data/hooks.py`. It loads that file by path, so that the package `grid` is still not
+imported.
 """
 
 import sys

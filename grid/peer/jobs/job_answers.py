@@ -1,4 +1,4 @@
-"""Answers questions about the jobs that this peer leads, stores a replica of, or has archived.
+"""Answers questions about this peer's jobs: those that it leads, replicates or has archived.
 
 Commands such as `grid show`, `grid logs` and `grid cancel` become questions, which `queries.py`
 sends to the peer that has the job. This module is the answering side, both for other peers and for
@@ -49,11 +49,9 @@ a message.
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000
-"""The maximum number of archived jobs that are considered for a list of jobs when
-`ListQuestion.older` is true.
-"""
+"""If `ListQuestion.older` is true, a list of jobs considers at most this many archived jobs."""
 MATCHES_MAX: Final = 8
-"""The maximum number of archived jobs that are returned by a search for a name or an id prefix."""
+"""A search by name or id prefix returns at most this many archived jobs."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
 Reply: TypeAlias = tuple[Any, bytes]
 
@@ -93,10 +91,10 @@ class JobAnswers:
         run, source = self.jobs.running(job), self.jobs.get(job)
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
-            # Older releases don't know the error code "removed". If an asker with such a release
-            # gets that code from a leader, it gives up, although a replica may still have the job.
-            # Questions meant for a leader are therefore answered with "unknown-job", which makes
-            # the asker try the replicas.
+            # Older releases don't know the error code "removed". Such a release gives up if a
+            # leader sends that code, although a replica may still have the job. Questions meant for
+            # a leader are therefore answered with "unknown-job", which makes the asker try the
+            # replicas.
             if not params.get("replica") and method not in ("cancel", "credentials", "forget"):
                 raise ControlError("unknown-job", error.message, error.hint)
             raise error
@@ -226,9 +224,8 @@ class JobAnswers:
         params = await _verify_shown_output(source.output, history, params)
         answer, body = await source.output.poll(params)
         answer["history"] = params.get("history", history)
-        # `_verify_shown_output` leaves "history" in the parameters if it could not yet check the
-        # output that the follower has already shown. The follower must then poll again, so this
-        # answer is not the last.
+        # "history" remains in the parameters if `_verify_shown_output` could not finish its check
+        # yet. The follower must then poll again, so this answer is not the last.
         answer["final"] = answer["final"] and "history" not in params
         if source.output.held_from is not None and run is not None:
             answer["held"] = why_held(run, self.jobs.names)
@@ -322,7 +319,7 @@ def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:
 async def _verify_shown_output(
     output: JobOutput, history: str, params: dict[str, Any]
 ) -> dict[str, Any]:
-    """Check that the output which a follower has already shown matches this peer's output.
+    """Check that a follower has so far shown the same output as this peer has stored.
 
     Return the parameters with which to serve the follower's poll.
 
@@ -331,8 +328,8 @@ async def _verify_shown_output(
     hashes in the parameter "shown" are compared with this peer's output.
 
     - If the branch or the output matches, the parameters are returned without "history".
-    - If this peer has less output so far than the follower has shown, the returned parameters keep
-      "history" and request no output. The check is then repeated at the next poll.
+    - The follower may have shown more output than this peer has so far. The returned parameters
+      then keep "history" and request no output. The check is then repeated at the next poll.
     - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """
     _check_here(output, params)

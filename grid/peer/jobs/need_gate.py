@@ -1,9 +1,10 @@
-"""Pauses a script at its first use of a feature, until the peers without it leave the job.
+"""Pauses a script at its first use of a feature, until all peers in the job support that feature.
 
 Peers of different releases work together in one grid, and each announces the optional features that
 it supports. A job may start on all of them and only later use a feature that some lack. Such a
-feature is called a *need* of the job. A peer that lacks it must neither run the job's tasks nor
-store a replica of the job's log, because any replica can become the leader, which runs the script.
+feature is called a *need* of the job. A peer that lacks the feature must not run the job's tasks.
+Nor is it allowed to store a replica of the job's log. The reason is that any replica can become the
+leader, which runs the script.
 
 Before using the feature, the script or one of its tasks sends `wire.Need` to the job's leader and
 waits for the reply. The leader first takes these steps:
@@ -11,14 +12,14 @@ waits for the reply. The leader first takes these steps:
 1. It copies the job's inputs and checkpoints to the replicas that have the feature.
 2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on, a peer that lacks
    the feature gets no replica and no tasks.
-3. It takes back the tasks that such peers hold, and notifies the other helpers (the peers that run
-   the job's tasks) of the need.
+3. It takes back the tasks of such peers. It announces the need to the other helpers (the peers that
+   run the job's tasks).
 4. It waits until `grid.replication` has replaced or dropped the replicas that lack the feature, and
    has recorded the need in the job's log.
 
 Nothing that depends on the feature exists before the reply. If the leader dies earlier, its
-successor simply runs the script again, and the script asks again. A leader that lacks the feature
-itself resigns in favour of a peer that has it.
+successor simply runs the script again, and the script asks again. If the leader itself lacks the
+feature, it resigns in favour of a peer with the feature.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ if TYPE_CHECKING:
 COPY_S: Final = 10.0
 """The longest time that the script waits for the job's files to reach the replicas that have the
 feature. After that time, the replicas without the feature are dropped anyway. The files can usually
-still be copied from their peers, which delete the files only when they need the space.
+still be copied from the dropped peers. Those peers delete the files only when they need the space.
 """
 WAITING_MAX: Final = 65_536
 """The number of requests that may wait at once. Each process of a job asks once per feature."""

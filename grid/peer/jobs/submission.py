@@ -53,7 +53,7 @@ the peers that have been running longest are preferred.
 CANDIDATES_S: Final = 0.5
 """The time that a submission waits for more connections if it has too few candidates."""
 SEARCHED_MAX: Final = 256
-"""The number of further peers to connect to when no connected peer can run a job."""
+"""If no connected peer can run a job, this peer tries at most this many others."""
 SEARCH_S: Final = 3.0
 """The time limit for making those connections."""
 
@@ -84,7 +84,7 @@ class Submissions:
     async def accept(
         self, submission: dict[str, Any], pins: str
     ) -> tuple[JobSpec, SignedSpec, list[BlobRef], bytes]:
-        """Store a submission's files, and return its spec, its signed spec, its blobs and its key.
+        """Store a submission's files, and return (spec, signed spec, blobs, key).
 
         The blobs are pinned under the name `pins`. The key decrypts the job's environment
         variables, and is empty if there are none. Raises ControlError if the submission is
@@ -125,7 +125,8 @@ class Submissions:
         return notes
 
     async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
-        """Return the spec with the peers that will store its replicas filled in.
+        """Choose the peers that will store the job's log, and return the spec with `replicas` set
+        to them.
 
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.
@@ -141,8 +142,8 @@ class Submissions:
             self.access.runners(self.mesh.connected(), spec)
         )
         await self._connect(self.node.contacts(), missing, CANDIDATES_S)
-        # A peer refuses its own job only if the job asks for network access that the peer doesn't
-        # allow.
+        # A peer refuses its own job for only one reason: the job asks for the network, and the peer
+        # forbids that.
         if self.access.refusal(spec):
             if here:
                 text = (

@@ -1,7 +1,7 @@
 """Restarts a job that was still running when the peer's data folder was upgraded from format 1.
 
-Each job has a Raft log, of which several peers store a replica in a *journal* on disk. A log of
-format 1 is useless after the upgrade, because it holds pickles and events that only the old
+Each job has a Raft log. Several peers store a replica of the log, each in a *journal* on disk. A
+log of format 1 is useless after the upgrade, because it holds pickles and events that only the old
 release's workers understand. The job therefore gets a new, empty log, and its script starts again
 from the first line. The job keeps its id.
 
@@ -10,9 +10,9 @@ without asking the others. If each created a Raft group of its own, the job woul
 leaders in the same term.
 
 Every peer therefore writes the *same* founding record, computed from the job's signed spec alone.
-Its voters are the replicas that the spec names, and all have one fixed incarnation (the number that
-distinguishes successive replicas on one peer). To Raft, this looks like a group whose members have
-all been offline since it was founded, so the ordinary rules do the rest:
+The record's voters are the replicas listed in the spec. All voters have the same fixed incarnation,
+a number that distinguishes successive replicas on one peer. To Raft, the group's members have
+simply been offline since it was founded. The ordinary rules do the rest:
 
 - A majority of the voters elects a leader.
 - After a while, a minority continues in a *branch*, a separate history of the job, as it does after
@@ -144,9 +144,9 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
-    # The note STARTABLE says that some machine has been able to start the job. Without the note,
-    # the job would be marked as failed if the first machine to be upgraded happened to be unable to
-    # run it.
+    # The note STARTABLE says that some machine has been able to start the job. The first upgraded
+    # machine might be unable to run the job. Without the note, the job would then be marked as
+    # failed.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 

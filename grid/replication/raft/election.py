@@ -5,14 +5,14 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 
 - A member votes at most once per term, and writes the vote to disk before sending it (3.4, 3.8). It
   votes only for a candidate whose log is at least as up to date as its own (3.6.1).
-- A member that is cut off must not keep raising its term, because that would depose the leader when
-  it returns. It therefore holds a pre-vote first, in which it asks whether a majority would vote
-  for it (9.6). A member skips the pre-vote only if the leader named it as successor (3.10).
+- A disconnected member must not keep raising its term. The higher term would depose the leader when
+  the member reconnects. A member therefore first holds a pre-vote, which asks whether a majority
+  would elect it (9.6). A member skips the pre-vote only if the leader named it as successor (3.10).
 - A member that has heard from its leader within the minimum election timeout ignores candidates
   (4.2.3). This rule only prevents needless elections and is not required for safety. It is
   therefore dropped as soon as the connection to the leader breaks.
-- Any member answers a request for its vote, even if it does not consider itself a voter, because
-  the candidate's list of voters decides which votes count (4.1). Only voters become candidates.
+- Every member answers vote requests, even if it does not consider itself a voter. The candidate's
+  list of voters decides which votes count (4.1). Only voters become candidates.
 """
 
 from __future__ import annotations

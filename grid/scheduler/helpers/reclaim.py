@@ -5,9 +5,9 @@ Without this module, the leader would sit idle near the end of a `map` while its
 through their queues.
 
 The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
-*grant*, a signed list of the tasks that it hands over, which the leader checks and acknowledges.
-The helper sends only task numbers and no arguments, because the leader still has the arguments of
-every task.
+*grant*, a signed list of the tasks that it hands over. The leader checks and acknowledges the
+grant. The helper sends only task numbers and no arguments, because the leader still has the
+arguments of every task.
 """
 
 from __future__ import annotations

@@ -23,8 +23,8 @@ class Entry(NamedTuple):
     lo: int
     hi: int
     turn: int
-    """The position of task `lo` in the order in which results were delivered, or -1 if it has
-    none.
+    """The position of task `lo` in the delivery order of results, or -1 if the task has no
+    position.
     """
     what: tuple[int, Where, bytes, int] | TaskFailed | None
     """The outcome: a result as (first, result, peer, elapsed_us), a failure, or None if the result

@@ -2,13 +2,13 @@
 
 An ordinary job accepts the first result of each task, so its `OpenGate` passes results straight on.
 A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.gate` instead. That
-gate holds a result back until it has been checked. A check is a second run of the task on a machine
-that the gate chooses, so that gate also decides which peer runs which task.
+gate holds a result back until it has been checked. A check is a second run of the task, and the
+gate chooses the machine for it. The gate therefore also decides which peer runs which task.
 
 The gate runs on the job's *leader*, the peer that runs the script. *Helpers* are the other peers
-that run the job's tasks, which they get in signed lists called *grants*. A *stage* is the set of
-tasks of one `map`, or the submitted calls of one function. The rest of the scheduler knows only the
-`ResultGate` protocol.
+that run the job's tasks. They get the tasks in signed lists called *grants*. A *stage* is the set
+of tasks of one `map`, or the submitted calls of one function. The rest of the scheduler knows only
+the `ResultGate` protocol.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class GateContext(NamedTuple):
     scheduler: Dispatcher
     speculator: Speculator
     requests: Mapping[PeerId, Steal]
-    """The latest request for tasks from each connected peer that can run the job. The mapping is
+    """Maps each connected peer that can run the job to its latest request for tasks. The mapping is
     updated as peers come and go.
     """
     poke: Callable[[PeerId], None]

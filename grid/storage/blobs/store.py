@@ -13,10 +13,10 @@ The store keeps these rules:
   blob whose content does not match its name is deleted and never returned.
 - When the quota is reached, the least recently used unpinned blobs are evicted. If that frees too
   little space, the call raises StoreFull.
-- Pins are not saved. After a restart, all blobs are therefore pinned by the owner RESTART.
-  The peer drops those pins later, when its jobs have had time to pin their blobs again.
-- Small blobs that need not survive a restart stay in memory up to a limit, and are then packed
-  together into larger files (see `small.py`).
+- Pins are not saved. After a restart, all blobs are therefore pinned by the owner RESTART. The peer
+  drops those pins later, when its jobs have had time to pin their blobs again.
+- Small blobs stay in memory if they need not survive a restart. When that memory is full, they are
+  packed together into larger files (see `small.py`).
 
 The store's state changes only on trio's thread, between awaits. Only one process may use a store's
 folder at a time.
@@ -54,9 +54,8 @@ from grid.storage.blobs.writer import Writer
 RESTART = "restart"
 """The owner name under which the store pins all blobs that it finds when it starts."""
 UNWANTED_MAX = 1024
-"""The maximum number of blobs that `trim` remembers after failing to delete them, so that its next
-call can try again. A deletion can fail because a blob is pinned briefly while it is flushed to the
-disk.
+"""If `trim` fails to delete a blob, it tries again in its next call. It remembers at most this many
+such blobs. A deletion can fail because a blob is pinned briefly while it is flushed to the disk.
 """
 READ_BYTES_MAX = 16 << 20
 """The largest range that `read` returns. Other peers request at most 1 MiB at a time."""
@@ -186,8 +185,8 @@ class BlobStore:
         The file is renamed if that is safe. It is instead copied and then deleted in three cases:
         it is on another file system, it has other hard links, or `guard` is true. Pass `guard` when
         an untrusted process may still have the file open. Pass `shared` to promise that the other
-        hard links will only be read, so that they are no reason to copy the file. `durable` and
-        `owner` are as in `put`.
+        hard links will only be read. Those links then don't force a copy. `durable` and `owner` are
+        as in `put`.
 
         Raises StoreFull, in which case the file stays at `path`. Raises ValueError if the file is
         not a regular file or changes during the call, and OSError if the disk fails.

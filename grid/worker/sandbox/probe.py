@@ -1,8 +1,8 @@
 """Finds out whether a sandbox works on this machine, and if not, what the user can do about it.
 
 The sandbox needs the bubblewrap program and a kernel that allows user namespaces. The only reliable
-test is to try, so `probe` starts Python in a real sandbox with each bubblewrap that it finds, until
-one works.
+test is to start Python in a real sandbox. `probe` tries each installed copy of bubblewrap until one
+succeeds.
 """
 
 from __future__ import annotations

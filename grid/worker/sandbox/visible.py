@@ -69,12 +69,12 @@ INSTALLED: Final = (
     "ssl/cert.pem",
     "pyvenv.cfg",
 )
-"""The paths next to a `bin` folder that a job may see. The parent of `bin` is not made visible as a
+"""A job may see these paths next to a `bin` folder. The parent of `bin` is not made visible as a
 whole, because it may also hold credentials, as ~/.cargo does.
 """
 PREFIXES_MAX: Final = 32
-"""The maximum number of software installations that are made visible because a symbolic link in a
-folder on PATH points into them. Each one adds a few milliseconds to the start of a sandbox.
+"""A folder on PATH may hold symbolic links into other software installations. At most this many of
+those installations are made visible. Each one adds a few milliseconds to the start of a sandbox.
 """
 
 
@@ -156,8 +156,9 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
     """Yield the paths that the dynamic loader needs for these folders of LD_LIBRARY_PATH.
 
     If a folder may hold private data, only the libraries in it are shown. Otherwise the whole
-    folder is shown. A symbolic link that leaves the folder is followed only if this process has
-    loaded that library, which covers the libraries that Python itself needs.
+    folder is shown. A symbolic link may point to a library outside the folder. That library is
+    shown only if this process has loaded it. This rule covers the libraries that Python itself
+    needs.
     """
     for folder in folders:
         found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])

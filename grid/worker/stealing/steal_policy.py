@@ -9,7 +9,7 @@ It calls `next` to learn which request to send. The policy follows these rules:
   leader is asked again.
 - When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
   the leader announces work, or if a peer sends a poke to say that it has tasks again.
-- Jobs take turns. The job that least recently provided tasks is asked first.
+- Jobs take turns. The policy first asks for the job that has gone longest without providing tasks.
 
 The policy does no I/O and never blocks. Time and randomness are passed in, so it is deterministic.
 """
@@ -94,7 +94,7 @@ class StealPolicy:
             self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """Set the maximum backoff for `job` to `most_s`, the pause that a peer asked for when it
+        """Set the maximum backoff for `job` to `most_s`. A peer asked for this pause when it
         refused a request. The value is never set below the default maximum.
 
         Only the job's leader is allowed to change the maximum, so this does nothing if the refused
