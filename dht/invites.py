@@ -2,9 +2,9 @@
 
 A grant is the inviter's signed statement of what an invite allows (see `dht.core.invite`). The
 grant is stored as a record under the id of the invite's public key. The inviter's certificate chain
-would not fit into one datagram together with the record, so the record omits the chain. However,
-every peer that stores a record also keeps the chain of the member that signed the record. A reader
-therefore fetches the chain from the storing peer, and uses it to verify the grant.
+would not fit into one datagram together with the record, so the record omits the chain. However, a
+peer that stores a record also keeps the chain of the record's signer. A reader therefore fetches
+the chain from the storing peer, and uses it to verify the grant.
 
 The uses of an invite are counted by `dht.core.roster`, not here.
 """
@@ -24,7 +24,9 @@ GRANT_KIND = "grant"
 
 
 def invite_key(public: bytes) -> PeerId:
-    """Return the DHT key for the grant of the invite that has this public key."""
+    """Return the DHT key under which an invite's grant is stored. `public` is the invite's public
+    key.
+    """
     return peer_id(public)
 
 

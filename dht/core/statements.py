@@ -1,13 +1,14 @@
 """The signed statements that record changes of membership, and the checks of their signatures.
 
-There are four kinds: `Admitted`, `Revocation`, `Withdrawal` and `Extension`. Each contains a chain,
-which is the list of certificates that leads from the grid's root key to a member's key. This module
-checks only signatures and roles. `dht.core.roster` collects the statements and decides whether a
-signer is still a member, which depends on the time and on other statements.
+There are four kinds: `Admitted`, `Revocation`, `Withdrawal` and `Extension`. Each contains a chain.
+A chain is the list of certificates that leads from the grid's root key to a member's key. This
+module checks only signatures and roles. `dht.core.roster` collects the statements and decides
+whether a signer is still a member. That decision depends on the time and on other statements.
 
 An invite is a secret that lets a limited number of machines join, and it contains a key of its own.
-An admission by invite must be signed both by the new machine and with the invite's key. A member
-that does not know the secret therefore cannot use up the invite by forging admissions.
+An admission by invite needs two signatures: one from the new machine's key, and one from the
+invite's key. A member that does not know the secret therefore cannot use up the invite by forging
+admissions.
 """
 
 from __future__ import annotations
@@ -67,8 +68,8 @@ class Admitted(Struct, frozen=True, tag=1):
 class Revocation(Struct, frozen=True, tag=2):
     """A statement by which an admin removes `keys` from the grid.
 
-    The members that those keys invited, directly or indirectly, are removed too, except for those
-    listed in `kept`.
+    It also removes the members that those keys invited, directly or indirectly. The members in
+    `kept` are spared.
     """
 
     chain: Chain
@@ -92,7 +93,7 @@ class Withdrawal(Struct, frozen=True, tag=3):
 class Extension(Struct, frozen=True, tag=4):
     """A statement by which an active member extends its own certificate until `until_s`.
 
-    The extension holds even if the certificates that precede the member's own in `chain` expire.
+    The extension stays valid even if the earlier certificates in `chain` expire.
     """
 
     chain: Chain

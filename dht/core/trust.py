@@ -32,8 +32,8 @@ prefixes.
 """
 FORMER_MAX = 256
 """The maximum number of chains that are kept for revoked or expired keys. Such a key may have
-signed the certificate of a member that is still valid. Verifying that certificate needs the key's
-chain, so these chains are kept in a separate cache.
+signed the certificate of a member that is still valid. The key's chain is needed to verify that
+certificate, so these chains are kept in a separate cache.
 """
 
 
@@ -116,7 +116,7 @@ class Trust:
         """Return a sort key for choosing between two chains for one member. The chain with the
         greater sort key is kept.
 
-        Roles are compared first, because any inviter can sign a certificate with fewer roles for
-        another member's key, and that certificate must not displace the real one.
+        Any inviter can sign a certificate that gives another member's key fewer roles. That
+        certificate must not displace the real one, so roles are compared first.
         """
         return chain[-1].roles, self._membership.amendments.expiry_s(chain), -len(chain)

@@ -1,15 +1,15 @@
 """Keeps this peer's copies of the contents of `grid://` files.
 
 Each file's content is stored as a blob, which is a file named by its hash. Writers and the file
-system's leader ask peers to hold copies of blobs, and the leader later tells the peers to release
+system's leader ask peers to hold copies of blobs. The leader later tells the peers to release
 (delete) them. This peer records a copy in three places:
 
 - The blob is in the peer's blob store, where it is pinned to protect it from eviction.
 - A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is
   the durable record that the peer holds the copy. If the store deletes a damaged file, the link
   also preserves the file's undamaged parts.
-- For a blob of several chunks, `sums/` has the hash of each chunk, which shows which parts are
-  undamaged.
+- For a blob of several chunks, `sums/` has the hash of each chunk. These hashes show which chunks
+  are undamaged.
 
 A copy is confirmed only after it is on the disk, and only if it fits into the quota. Each request
 to hold a copy also starts a *lease* of LEASE_S, during which the copy is never released. The leader
@@ -51,12 +51,10 @@ LEASE_S: Final = 16.0
 writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
-"""The time for which a verified copy is given to readers without being hashed again, provided that
-its file has not changed.
-"""
+"""For this long after a verification, readers get an unchanged copy without a new hash check."""
 FETCHES_AT_ONCE: Final = 8
-"""The number of blobs that one request downloads in parallel, which hides the round trips for small
-files.
+"""The number of blobs that one request downloads in parallel. Parallel downloads hide the round
+trips for small files.
 """
 SYNCS_MAX: Final = 64
 """The number of downloaded files that may wait to be flushed to the disk. They are then flushed as
@@ -67,8 +65,8 @@ BULK_BYTES: Final = 32 << 20
 download. They would otherwise displace the data that this machine is working on.
 """
 INVENTORY_MAX: Final = 20_000
-"""The maximum number of blob names in one page of the inventory, which is the list of copies that
-this peer reports to the leader. A full page takes 700 kB.
+"""The maximum number of blob names in one page of the inventory. The inventory is the list of
+copies that this peer reports to the leader. A full page takes 700 kB.
 """
 log = logging.getLogger(__name__)
 
@@ -269,8 +267,8 @@ class Holdings:
     def _account(self, blob: BlobId, size: int) -> None:
         """Record that the copy of `blob` takes `size` bytes and is not damaged.
 
-        The blob store's quota grows or shrinks by as much as `used_bytes` does, so that copies do
-        not use up the space for jobs.
+        The blob store's quota changes by the same amount as `used_bytes`. Copies therefore don't
+        use up the space for jobs.
         """
         more = allocated(size) - (allocated(self.copies[blob].size) if blob in self.copies else 0)
         self.used_bytes += more
@@ -283,7 +281,7 @@ class Holdings:
         use.
 
         `decided_s` is a time on this peer's clock from just before the leader decided to release
-        the copies. A copy whose lease was still running at that time is kept.
+        the copies. If a copy's lease was still running at that time, the copy is kept.
         """
         for blob in blobs:
             await trio.lowlevel.checkpoint()

@@ -1,21 +1,22 @@
 """Remembers which peers last held the catalogue, in order to decide when a branch can be confirmed.
 
-The catalogue is the list of the files in grid://. It is replicated by a Raft group, whose voting
-members are called voters. When most of them are unreachable, the survivors continue in a
+The catalogue is the list of the files in grid://. It is replicated by a Raft group. The group's
+voting members are called voters. When most of them are unreachable, the survivors continue in a
 provisional copy called a branch (see `group.py`). The original and each branch are called
-histories. A branch may be confirmed, which makes it permanent, only when the original cannot still
-be in use elsewhere.
+histories. Confirming a branch makes it permanent. That is allowed only when the original cannot
+still be in use elsewhere.
 
 It is not enough that most of the voters in the branch's old log answer again. That log may be
 outdated, and those voters may since have handed the catalogue to other peers. Every peer, even one
 without a replica, therefore stores the members of the last confirmed group that it heard from.
-These members are called the keepers. A branch is confirmed only once a majority of its old voters
-answers, and also a majority of each group of keepers that those voters remember. The same rule
-applies in turn to the groups that those keepers remember.
+These members are called the keepers. To confirm a branch, a majority of its old voters must answer.
+Each of those voters remembers a group of keepers, and a majority of each such group must answer
+too. The same rule applies in turn to the groups that those keepers remember.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
 and F. If C returns while D, E and F are unreachable, it opens a branch. A and B answer, but they
-remember D, E and F as the keepers, so the branch stays provisional until two of those answer too.
+remember D, E and F as the keepers. The branch therefore stays provisional until two of those answer
+too.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ class Keepers:
 
     def __init__(self, home: Path, path: Path, disk: Disk) -> None:
         self.last: Members = aside.read(home, path, lambda data: codec.decode(data, Members)) or ()
-        """The members of the last confirmed group whose leader contacted this peer."""
+        """The members of the last confirmed group that this peer heard from. The group's leader
+        reported them.
+        """
         self._saved = self.last
         self._path = path
         self._disk = disk
@@ -69,9 +72,9 @@ def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]
     that were asked for their state.
 
     Confirmation requires a majority of the old voters, `awaited`. It also requires a majority of
-    each group of keepers that these voters remember, of each group that those keepers remember, and
-    so on. A peer counts towards a majority only if it answered and does not hold a different
-    history.
+    each group of keepers that these voters remember. The rule repeats for the groups that those
+    keepers remember, and so on. A peer counts towards a majority only if it answered and does not
+    hold a different history.
     """
     back = {
         peer

@@ -10,7 +10,7 @@ to place new files. This module does no I/O.
 - A peer that has only just become unreachable may be restarting. Its copy is not replaced yet,
   unless only one other copy is left.
 - A copy is dropped only if three other reachable peers have the content. To move a copy, the plan
-  therefore adds a fourth copy, and a later plan drops the surplus.
+  therefore adds a fourth copy. A later plan drops the surplus.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ ROUND_BYTES: Final = 1 << 30
 much takes ten seconds on a gigabit network, and a new plan is made afterwards.
 """
 IMBALANCE: Final = 1.2
-"""The ratio by which one peer must be fuller than another before copies are moved between them. A
-smaller difference is not worth the traffic.
+"""Copies are moved from one peer to another only if the first is fuller by this factor. A smaller
+difference is not worth the traffic.
 """
 
 
@@ -70,7 +70,8 @@ class Plan:
         self._fetched[peer] += content.size
 
     def kept(self, content: Content) -> tuple[PeerId, ...]:
-        """Return the holders of `content` whose copies count towards `COPIES`.
+        """Return the holders of `content`, leaving out any copy that doesn't count towards
+        `COPIES`.
 
         A copy counts if its holder is reachable, offers storage, and is not leaving the grid.
         """

@@ -5,8 +5,8 @@ pass through such a folder, so it may need many gigabytes. TMPDIR is often a sma
 memory, so another location is used if it has much more free space.
 
 A process that is killed can't remove its folder. Each folder therefore holds a lock file, which the
-kernel unlocks when the process ends. Before a new folder is created, all folders whose lock files
-are unlocked are removed.
+kernel unlocks when the process ends. An unlocked lock file thus marks an abandoned folder.
+Abandoned folders are removed before a new folder is created.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ PREFIX: Final = "grid-"
 AMPLE_BYTES: Final = 16 << 30
 """The amount of free space above which all locations count as equally good."""
 FILE_BYTES: Final = 16 << 10
-"""The number of free bytes that one free inode counts as. Inodes are counted because a file system
-may run out of them before it runs out of space.
+"""One free inode counts as this many free bytes. Inodes are counted because a file system may run
+out of them before it runs out of space.
 """
 ALTERNATIVES: Final = "/tmp", "/var/tmp"
 """The locations that are tried after TMPDIR. The user's cache folder comes last, because it may be
@@ -68,7 +68,7 @@ class TemporaryFolder:
 
 
 def remove_abandoned() -> None:
-    """Remove this user's temporary folders whose processes have ended."""
+    """Remove each of this user's temporary folders if the process that created it has ended."""
     for place in _places():
         for lock in glob.glob(
             os.path.join(glob.escape(place), f"{PREFIX}*", glob.escape(_lock_name()))

@@ -6,19 +6,19 @@ instead.
 
 Each expression is evaluated to the set of strings that it may produce. Constants, variables,
 f-strings and the common functions of `os.path` and `pathlib` are understood. Control flow and
-scopes are ignored, so a variable may have any value that is assigned to its name anywhere in the
-module. Two marker characters appear in the resulting strings:
+scopes are ignored. A variable may therefore have any value that is assigned to its name anywhere in
+the module. Two marker characters appear in the resulting strings:
 
 - `UNKNOWN` replaces a part that can't be evaluated, and matches any characters.
 - A leading `ROOTED` marks a path that is absolute only because it was built from `__file__` or the
-  working folder. Unlike other absolute paths, such a path also works on another machine.
+  working folder. Unlike other absolute paths, such a path is also valid on another machine.
 
 For example, in `/work/job.py`, the expression `Path(__file__).parent / "data" / f"{year}.csv"`
 evaluates to `ROOTED + "/work/data/" + UNKNOWN + ".csv"`.
 
 The strings are passed to a `Finder`, which checks them against the disk. An extra file does no
-harm, whereas a missing file breaks the job, so doubtful strings are passed too. If the module only
-writes to a path, the path's folder is created on other machines but no file is sent.
+harm, but a missing file breaks the job. Doubtful strings are therefore passed too. If the module
+only writes to a path, the path's folder is created on other machines but no file is sent.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ PATH_PRESERVING = frozenset(
         "fsdecode",
     }
 )
-"""Functions and methods whose result refers to the same file as their argument."""
+"""These functions and methods take a path, and return a path to the same file."""
 LISTING = frozenset({"listdir", "scandir", "walk", "fwalk", "iterdir", "copytree"})
 GLOBBING = frozenset({"glob", "iglob", "rglob"})
 WRITING = frozenset(
@@ -129,7 +129,7 @@ class Finder(Protocol):
 
 
 class References:
-    """The clues in a module about other modules that it may import dynamically."""
+    """Clues to the dynamic imports that a module may make."""
 
     def __init__(self) -> None:
         self.modules: dict[str, None] = {}

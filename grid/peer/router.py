@@ -213,14 +213,16 @@ class JobMessages:
                 self.outgoing.post(peer, entry.announcement)
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
-        """Answer an idle peer's request for tasks, with tasks or with peers that may have some.
+        """Answer an idle peer's request for tasks. The answer holds tasks, or names peers that may
+        have some.
 
         If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
         lists those features.
         """
-        # `Access.check` has just confirmed that the peer has every feature that the job needs so
-        # far, so read the list of needs before choosing tasks. The job may gain another need by the
-        # time the answer is ready, but the chosen tasks can't depend on that new feature.
+        # A job's needs are the optional protocol features that it requires. `Access.check` has just
+        # confirmed that the peer meets all current needs, so read them before choosing tasks. The
+        # job may gain another need before the answer is ready. The chosen tasks can't depend on
+        # that new feature.
         job = JobId(message.job)
         known = self.jobs.led.get(job) or self.jobs.board.get(job)
         if known is None and job in self.helper.jobs:

@@ -35,5 +35,5 @@ if sys.platform == "win32":
 ENVIRONMENT_AT_IMPORT = dict(os.environb)
 """The environment at the time when grid was imported. `processes.initial_environment` returns this
 copy if /proc is unavailable. The copy is made in this file because the package's other modules are
-imported on demand, when the script may already have changed the environment.
+imported on demand. By then, the script may already have changed the environment.
 """

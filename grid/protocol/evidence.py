@@ -2,13 +2,15 @@
 
 In a job submitted with `--verify`, several peers run the same task, and each signs a receipt with
 the hash of its result. If one result is wrong, the job's leader (the peer that runs the script)
-acts as the judge. It signs a verdict and sends the verdict to other peers. For one day, those peers
-then keep the accused peer out of all jobs of the user who owns the judge's machine.
+acts as the judge. It signs a verdict and sends the verdict to other peers. Those peers then exclude
+the accused peer for one day. The exclusion covers all jobs of the user who owns the judge's
+machine.
 
 A verdict is valid only if it holds receipts from three different peers for the same task, function
-and arguments. The results of the judge and of a second peer, the witness, must agree, and the
-accused peer's result must differ. A peer therefore can't be accused unless it has signed the
-disputed result. A verdict holds only hashes, so it does not reveal any result.
+and arguments. These peers are the judge, a witness and the accused peer. The judge's result must
+equal the witness's result, and the accused peer's result must differ. Because its receipt is
+required, a peer can't be accused unless it has signed the disputed result. A verdict holds only
+hashes, so it does not reveal any result.
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ CLOCK_SKEW_S_MAX: Final = 3600
 class Receipt(msgspec.Struct, array_like=True, frozen=True):
     """A peer's signed statement of the results that it computed for consecutive tasks.
 
-    `stage` is the number of the group of calls, such as one `grid.map`, that the tasks belong to.
-    `function` identifies the tasks' function, and `segment` identifies their arguments. `hashes`
-    holds `HASH_BYTES` bytes for each result, starting with the task numbered `lo`.
+    The tasks belong to one group of calls, such as one `grid.map`, and `stage` is that group's
+    number. `function` identifies the tasks' function, and `segment` identifies their arguments.
+    `hashes` holds `HASH_BYTES` bytes for each result, starting with the task numbered `lo`.
     """
 
     job: codec.Bytes32

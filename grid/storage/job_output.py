@@ -1,5 +1,5 @@
-"""Holds a job's printed output and its state, for commands such as `grid logs -f` that follow the
-job.
+"""Holds a job's printed output and its state for followers. A follower is a command, such as `grid
+logs -f`, that watches the job.
 
 The output has two parts. The script's stdout and stderr are stored in files, which stay after the
 job has ended. The prints of tasks are kept in memory, and the oldest are dropped when they exceed a
@@ -36,8 +36,8 @@ PRINT_ENTRY_BYTES = 64
 prints.
 """
 PROGRESS_S = 0.2
-"""The minimum time that a poll waits if the job's progress is all that has changed. Progress can
-change thousands of times a second.
+"""If only the job's progress has changed, a poll waits at least this long. Progress can change
+thousands of times a second.
 """
 
 
@@ -203,13 +203,13 @@ class JobOutput:
         self.state = PENDING
         self.outcome: Outcome | None = None
         self.held_from: tuple[int, int] | None = None
-        """The positions in stdout and stderr after which output is withheld from users, or None if
-        all output is shown. Output is withheld while it comes from a branch that may still be
-        abandoned (see `JobLog.shorten`).
+        """A position in stdout and one in stderr. Output beyond them is withheld from users. The
+        value is None if all output is shown. Output is withheld while it comes from a branch that
+        may still be abandoned (see `JobLog.shorten`).
         """
         self.filling: bytes | None = None
-        """The id of the branch whose missing output is being fetched from other peers, or None if
-        no fetch is running.
+        """While missing output is being fetched from other peers, this is the id of that output's
+        branch. Otherwise it is None.
         """
         self.version = 0
 
@@ -270,8 +270,8 @@ class JobOutput:
         )
 
     async def poll(self, params: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-        """Wait for new output, new progress or the job's end, and return a description and the new
-        bytes.
+        """Wait for new output, new progress or the job's end. Return a pair: a dictionary with the
+        job's state and the output's positions, and the new bytes.
 
         In `params`, "stdout", "stderr" and "print" are the positions from which to read, and -1
         skips that stream. "seen" is the last `version` that the follower received. "wait_s" is the

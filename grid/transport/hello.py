@@ -1,14 +1,15 @@
 """The messages with which two peers identify themselves when a connection opens.
 
-The Noise handshake (`grid.transport.channel`) proves only that each side holds a Noise static key,
-which each process generates at startup. Each side therefore also sends a `Hello`. In it, the peer
-signs that static key with its permanent ed25519 key. The hello also contains a certificate chain,
-which shows that the permanent key belongs to a member of the grid. A machine that is still joining
-has no chain, so it adds a signature by its invite's key instead.
+The Noise handshake (`grid.transport.channel`) proves only that each side holds a Noise static key.
+That key identifies nobody, because each process generates a new one at startup. Each side therefore
+also sends a `Hello`. In it, the peer signs its static key with its permanent ed25519 key. The hello
+also contains a certificate chain, which shows that the permanent key belongs to a member of the
+grid. A machine that is still joining has no chain, so it adds a signature by its invite's key
+instead.
 
 A hello must not be trusted until `Credentials.read` has verified its signatures. Its chain is
-verified separately, by `Credentials.check_member`. The side that accepted the connection finally
-sends a `Verdict`. That side is called the responder, and the side that connected is the initiator.
+verified separately, by `Credentials.check_member`. The side that connected is called the initiator,
+and the side that accepted is the responder. The responder ends the exchange with a `Verdict`.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ class Hello(codec.Struct, frozen=True):
     version: str = ""  # The version of peergrid, for display.
     info: bytes = b""  # Data for higher layers, which the transport does not interpret.
     claim: Claim | None = None
-    """A joining machine's signed request, which proves to other members that the machine used the
-    invite.
+    """A joining machine's signed request for a certificate. It proves to other members that the
+    machine used the invite.
     """
     invite: bytes = b""
     """The public key of a joining machine's invite."""
@@ -102,7 +103,9 @@ class Code:
 
 @dataclass(frozen=True)
 class HelloInfo:
-    """The descriptive fields of this peer's `Hello`, which are fetched for each handshake."""
+    """The descriptive fields of this peer's `Hello`. `Credentials.describe` supplies their current
+    values for each handshake.
+    """
 
     address: str = ""
     name: str = ""

@@ -1,8 +1,8 @@
 """A link, which multiplexes messages, requests and answers over one encrypted connection.
 
 `grid.transport.mesh` creates and owns a `Link` for each connection. Both sides send frames
-(`grid.transport.frames`) in batches. A batch is one encrypted record with the kind and id of every
-frame, followed by one record for each frame's payload.
+(`grid.transport.frames`) in batches. A batch starts with one encrypted record that lists the kind
+and id of every frame. Each frame's payload follows in a record of its own.
 
 - A link's reader, writer and running request handlers all stop together.
 - Queued frames are lost when a link breaks or `end` is called. With `finish`, both sides first send
@@ -81,15 +81,15 @@ class Link:
         self.inbox = FrameQueue()
         """The received messages. The link stops reading while this queue is full."""
         self.known = trio.Event()
-        """The link's owner (the mesh) sets this event after reporting the new connection to the
-        code that handles requests. Incoming requests wait until then.
+        """The link's owner (the mesh) first reports the new connection to the request handlers, and
+        then sets this event. Incoming requests wait until then.
         """
         self.began = trio.current_time()
         self.last_used = self.began
         """The time at which a frame other than a ping was last sent or received."""
         self.kept: Callable[[], bool] = lambda: False
-        """A function, set by the owner, that returns whether this side wants a permanent
-        connection.
+        """A function that returns whether this side wants a permanent connection. The link's owner
+        sets it.
         """
         self.kept_there = False
         """True if the other side's last ping said that it wants a permanent connection."""

@@ -9,11 +9,12 @@ script could notice that it was lost.
 The check has two halves:
 
 1. In the script's process, `watched` finds the variables that the function can change (see
-   `uses.py`) and that the script may read after the call (see `liveness.py`). Reads inside the
-   task's own functions don't count. Usually no variable qualifies, and nothing more is done.
+   `uses.py`). It keeps those that the script may read after the call (see `liveness.py`). Reads
+   inside the task's own functions don't count. Usually no variable qualifies, and nothing more is
+   done.
 2. In the worker, `Guard` takes snapshots of those variables and compares them after tasks. Each
-   variable has its own budget of about a twentieth of the worker's time, so a large variable can't
-   crowd out the checks of a small one.
+   variable has its own budget of about a twentieth of the worker's time. A large variable therefore
+   can't crowd out the checks of a small one.
 
 The check can miss a change. For example, it ignores the contents of most library objects, because
 many of them update internal state when they are only read.
@@ -23,8 +24,8 @@ Two kinds of objects get special treatment:
 - Advancing one of the script's iterators in a task is always an error. Each worker has its own
   copy, so several tasks would receive the same items.
 - Random number generators are reseeded for each task, because all copies would produce the same
-  numbers. The seed depends on the generator's state, so a script that seeds its generator gets the
-  same numbers in every run.
+  numbers. The new seed depends on the generator's original state. A script that seeds its generator
+  therefore gets the same numbers in every run.
 """
 
 from __future__ import annotations
@@ -61,9 +62,7 @@ PRIVATE: Final = "private"
 such as `_size`, must be compared too. They are normally skipped because most are caches.
 """
 SOURCES_MAX: Final = 100
-"""The limit on the number of objects that are inspected to find the collection behind an
-iterator.
-"""
+"""The search for the collection behind an iterator inspects at most this many objects."""
 PAUSE_FACTOR: Final = 20
 """The pause after a comparison, as a multiple of the time that the comparison took."""
 CHEAP_NS: Final = 100_000
@@ -90,7 +89,7 @@ _COMPARED_MODULES: Final = (
     "xml.etree.ElementTree",
     "_codecs",
 )
-"""The modules whose objects are compared by content. These objects change only when a program
+"""Objects from these modules are compared by content. These objects change only when a program
 stores something in them.
 """
 
@@ -134,8 +133,8 @@ _notified: set[str] = set()
 
 
 def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
-    """Return the names of the variables that tasks can change and that the script may read
-    afterwards.
+    """Return the names of the variables that tasks must not change. A variable qualifies if tasks
+    can change it and the script may read it afterwards.
 
     The result may also include the special names ARGUMENT, PRIVATE and `uses.OBJECT`, which are not
     names of variables.
@@ -340,7 +339,7 @@ class _Variable:
 
 
 class Guard:
-    """Detects, in a worker, that tasks change data which the script reads later.
+    """Runs in a worker, and detects changes to data that the script reads later.
 
     `names` and `generators` are the two tuples that `watched` returned in the script's process.
     """
@@ -448,7 +447,7 @@ class Guard:
 
 
 def _contents(item: Any, private: bool) -> list[Any]:
-    """Return the values to compare for a task's arguments, `item`.
+    """Return the values that are compared to detect a change in `item`, a task's arguments.
 
     Tuples are flattened. An instance of a user's class is replaced with a dictionary of its
     attributes. That dictionary leaves out cached properties, and includes private attributes only
@@ -518,8 +517,8 @@ def _flat(value: Any) -> Iterator[Any]:
 
 
 class _Pickler(pickle.Pickler):
-    """A pickler for snapshots. It writes functions, classes and most library objects as their
-    addresses, and pandas objects as their arrays.
+    """A pickler for snapshots. For functions, classes and most library objects, it writes only the
+    address. For a pandas object, it writes the object's arrays.
     """
 
     def reducer_override(self, obj: Any) -> Any:

@@ -1,12 +1,12 @@
 """Creates a process's own copy of the job's folder, and finds out which files in it have changed.
 
 Each process of a submitted job copies the base snapshot, which holds the files that were submitted.
-`folder.py` asks this module for the changes after each task, and `layers.py` does so before each
-call that submits tasks, such as `grid.map`. A name is a path relative to the root of the copy.
+`folder.py` asks this module for the changes after each task. `layers.py` asks before each call that
+submits tasks, such as `grid.map`. A name is a path relative to the root of the copy.
 
-The copy may hold a million files, so the time to find the changes must depend on the number of
-changes and not on the size of the folder. Only the names that the kernel has reported are examined.
-A new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
+The copy may hold a million files. The time to find changes must therefore depend on the number of
+changes, not on the size of the folder. Only the names that the kernel has reported are examined. A
+new folder has no inotify watch yet, so it is scanned once and then watched. The whole copy is
 scanned only if events were missed.
 """
 
@@ -72,8 +72,8 @@ class LocalCopy:
             _add(self.since_task, events)
 
     def arrived(self, count: int) -> None:
-        """Count files that tasks' results have added to this copy, and drain the event queue before
-        it fills.
+        """Record that task results have added `count` files to this copy. Drain the event queue
+        before it fills.
         """
         self._arrived += count
         if self._arrived >= ARRIVALS_PER_POLL and not self._worker:
@@ -111,9 +111,8 @@ class LocalCopy:
         now: dict[str, State] = {}
         scanned: set[str] = set()
         for name in sorted(events):
-            # Skip names inside a folder that was just scanned. Examining them could be wrong,
-            # because a link may have replaced the folder, and their paths would then lead to
-            # unrelated files.
+            # Skip names inside a folder that was just scanned. A link may have replaced the folder.
+            # The paths of those names would then lead to unrelated files.
             if os.path.basename(name) == changes.CACHE_FOLDER or (
                 scanned and _lies_in(name, scanned)
             ):
@@ -137,7 +136,9 @@ class LocalCopy:
 
 
 def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:
-    """Return the former contents of renamed folders, for which the kernel sends no events."""
+    """Return the former contents of renamed folders. The kernel sends no events for those
+    contents.
+    """
     moved = {
         name
         for name, kinds in events.items()
@@ -180,7 +181,7 @@ def _add(events: Events, later: Events) -> None:
 
 
 def open_inodes(root: str, *modes: int) -> dict[int, str]:
-    """Return the names of the files below `root` that this process has open, by inode.
+    """Find the files below `root` that this process has open. Return a map from inode to name.
 
     `modes` selects access modes such as `os.O_RDWR`. By default, all files that are open for
     writing are returned.

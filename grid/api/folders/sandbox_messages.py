@@ -2,13 +2,13 @@
 
 This code runs in the job's own processes and enforces nothing. A sandbox hides most of the
 machine's files in two ways. A private folder, such as /tmp or the home, is replaced with one that
-starts empty. A facade is a folder that shows none of its real contents, except for the paths that
-lead to visible folders, such as those that the machine's owner has shared with `--share`. To a
+starts empty. A facade is a folder that hides its real contents, and shows only the paths to visible
+folders. For example, a folder is visible if the machine's owner has shared it with `--share`. To a
 script, hidden files simply seem not to exist, so this module follows these rules:
 
 - An error that the sandbox may have caused gets a note, which says what to type to fix it.
-- A hidden folder must not be mistaken for an empty one. Listing it raises an error, or prints a
-  warning if it is a private folder.
+- A hidden folder must not be mistaken for an empty one. Listing a facade raises an error, and
+  listing a private folder prints a warning.
 - Only lookups by the job's own code are reported. Libraries probe for optional files all the time,
   and it doesn't matter to the user if those files are hidden.
 """
@@ -48,10 +48,12 @@ If the sandbox hides a database file, SQLite tries to create an empty database a
 succeeds, the first error is "no such table".
 """
 _SEARCHING: Final = "glob", "walk", "select"
-"""Parts of the names of functions that silently treat an unlistable folder as empty."""
+"""Some functions silently treat an unlistable folder as empty. Their names contain one of these
+words.
+"""
 _ASKING: Final = "exists", "isdir", "isfile", "is_dir", "is_file"
 _ON_BEHALF: Final = "os", "genericpath", "glob", "pathlib"
-"""The standard modules whose lookups are attributed to the code that called them."""
+"""A lookup by one of these standard modules is attributed to the code that called the module."""
 ITEMS_MAX: Final = 32
 """Only this many items at the start of a list argument are searched for paths. A longer list
 probably holds data rather than paths.
@@ -202,7 +204,9 @@ def entry_frame(call: patches.Call, setup: wire.Setup) -> FrameType | None:
 
 
 def texts_from_job(call: patches.Call, setup: wire.Setup) -> list[str]:
-    """Return the strings and paths among the arguments of the job's call that led to `call`."""
+    """Return the strings and paths that the job's code passed as arguments. They come from `call`
+    itself, or from the library call that led to it.
+    """
     if (entry := entry_frame(call, setup)) is not None:
         names, rest, keywords, values = inspect.getargvalues(entry)
         given = [

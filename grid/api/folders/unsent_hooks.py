@@ -2,15 +2,16 @@
 
 Opening such a file fails anyway. But `os.path.exists`, `os.listdir` and `glob` would simply report
 that nothing is there, and the job would finish with a wrong result. The machine that submits the
-job therefore sends a list of the names that were left out, and this module patches those functions
-to check the list. The rules are:
+job therefore sends a list of the names that were left out. This module patches those functions to
+check the list. The rules are:
 
 - Only lookups by the job's own code raise the error. Libraries often probe for optional files, such
   as settings, and such a probe must not make the job fail.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Functions that look for a path only in order to create or remove it raise no error.
 
-Each process of a job calls `guard` at startup, which also installs this package's other patches.
+Each process of a job calls `guard` at startup. That function also installs this package's other
+patches.
 """
 
 from __future__ import annotations
@@ -107,7 +108,9 @@ def _is_ours(call: patches.Call) -> bool:
 
 
 class _Unsent:
-    """Checks lookups against the list of files beside the user's script that were not sent."""
+    """Checks lookups against the list of unsent files. Those files lie beside the script on the
+    user's machine.
+    """
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
@@ -219,7 +222,7 @@ class _Unsent:
             )
 
     def _before_rmtree(self, call: patches.Call) -> None:
-        """Forget the unsent names in a folder that the job removes, because the job then expects
+        """Forget the unsent names in a folder that the job removes. From then on, the job expects
         those files to be missing.
         """
         gone = self._relative(call.path()) + "/"

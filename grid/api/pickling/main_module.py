@@ -7,8 +7,8 @@ in the script's process.
 
 - The module's `__dict__` serves as the globals of the script's functions.
 - At first the module holds only the function to be called and the globals that the function uses.
-  The remaining globals (the "rest") are loaded when a name is not found, so a task that needs none
-  of them pays nothing.
+  The remaining globals (the "rest") are loaded when a name is not found. A task that needs none of
+  them never loads them.
 - Each function that is sent has its own module, with its own copy of the script's classes. A task
   therefore sees the script as it was when the task's function was sent.
 - Only workers get a substitute. In the process that runs the script, `__main__` is never changed.
@@ -80,7 +80,9 @@ class Rest(typing.NamedTuple):
     definitions: bytes
     """The pickle of a dictionary of the script's functions, classes and similar named objects."""
     missing: dict[str, str]
-    """The reason why a global could not be sent, by name."""
+    """The globals that could not be sent. Each key is a global's name, and its value is the
+    reason.
+    """
 
 
 class Script:
@@ -113,7 +115,8 @@ def _load_script(
     global _last_rest
     if rest != _last_rest:
         _last_rest = rest
-    # The functions of one script usually have an equal `rest`, so they share one copy of it.
+    # Functions from the same script usually arrive with identical `rest` bytes. We keep only one
+    # copy of those bytes.
     return Script(attributes, names, _last_rest, code)
 
 
@@ -212,8 +215,8 @@ class TaskMain(types.ModuleType):
     def _define(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
 
-        `complete` calls this method after it has loaded the global variables. But if a variable
-        refers to one of the functions or classes, unpickling the variable calls this method
+        `complete` calls this method after it has loaded the global variables. But a variable may
+        refer to one of the functions or classes. Unpickling that variable calls this method
         earlier, through `__getattr__`.
         """
         data, self.definitions = self.definitions, b""
@@ -343,7 +346,7 @@ def define_class(name: str, class_: type, known: bool = True) -> None:
     """Bind a class to `name` in a worker's `__main__`, unless the name is empty or dotted.
 
     `known` is True if the class existed before the current pickle began to load. The `Rest` holds a
-    copy of the class, and `keeps` stops that copy from overwriting the state of a known class.
+    copy of the class. `keeps` stops that copy from overwriting the state of a known class.
     """
     module = current()
     if module is not None:
@@ -354,7 +357,9 @@ def define_class(name: str, class_: type, known: bool = True) -> None:
 
 
 def explain(error: BaseException) -> None:
-    """Add a note to a NameError that says why the global was not sent, if the reason is known."""
+    """If `error` is a NameError for a global that was not sent, add a note with the reason, if
+    known.
+    """
     module = current()
     if (
         module is not None
@@ -430,7 +435,7 @@ _WORD = r"[^\W\d]\w*"
 
 
 def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
-    """Extend a function's pickled state, `slots`, for globals that the function looks up at run
+    """Prepare a function's pickled state, `slots`, so that the function can look up globals at run
     time.
 
     This sets the `ASKS` marker if necessary. It also adds the globals that are named in string

@@ -7,16 +7,16 @@ solves the problem in two ways.
 
 1. While a function is pickled, the pickler replaces its paths with `PortablePath` objects. This
    covers the function's file name, `__file__`, and captured values such as `HERE =
-   Path(__file__).parent`. The pickle then holds a text such as "{script}/data.txt", and the process
-   that loads it substitutes its own folder for the placeholder.
+   Path(__file__).parent`. The pickle then holds a text such as "{script}/data.txt". The process
+   that loads the pickle substitutes its own folder for the placeholder.
 2. Arguments and results can hold a path inside any string, and pickle has no hook for strings.
    `relocatable` therefore searches the finished pickle for the job's folder. It replaces each
    string that contains the folder with a call that rebuilds the string at load time.
 
 The second method also hides the values that the user passed with `--env`, which are called sealed
-values here. Pickles are stored in the job's log, the record of its calls and results that several
-machines keep. Without this step, `TOKEN = os.environ["TOKEN"]` at the top of a script would put the
-token into the log.
+values here. Pickles are stored in the job's log, which records the job's calls and results. Several
+machines keep that log. If sealed values were not hidden, `TOKEN = os.environ["TOKEN"]` at the top
+of a script would put the token into the log.
 """
 
 from __future__ import annotations
@@ -162,8 +162,7 @@ def reduce_path(value: Any) -> tuple[Any, ...] | None:
 
     By default, Python pickles each component of the path separately. Return None if the value is
     not a `PosixPath`, or if `set_code` was not called. Only the grid's own picklers use this
-    function, so that it doesn't change the pickles that users' code makes, or the cache keys
-    computed from them.
+    function. It therefore changes neither users' own pickles nor the cache keys computed from them.
     """
     return (type(value), (str(value),)) if type(value) is pathlib.PosixPath and _code else None
 
@@ -218,8 +217,8 @@ _STRING_OPCODES = frozenset({"SHORT_BINUNICODE", "BINUNICODE", "BINUNICODE8"})
 
 
 def _string_opcodes(text: str) -> bytes:
-    """Return pickle opcodes that build `text` without containing the job's folder or a sealed
-    value.
+    """Return pickle opcodes that build `text`. The opcodes contain neither the job's folder nor a
+    sealed value.
 
     If the text contains either, the opcodes call `joined` or `unsealed` with the surrounding
     pieces.

@@ -27,8 +27,8 @@ from grid.api.stages.submit_stage import GridFuture
 _base: Any = _standard
 
 WINDOW_MAX = 1024
-"""If `wait` is given more futures than this, it returns all that have finished. A loop that
-received so many futures one at a time would take quadratic time.
+"""If `wait` is given more futures than this, it returns all that have finished. Returning them one
+at a time would make the caller's loop take quadratic time.
 """
 
 _standard_wait = concurrent.futures.wait
@@ -73,8 +73,8 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
     """Yield futures like `concurrent.futures.as_completed`, strictly in the order of completion.
 
     The standard function is used if any future is not the grid's. It is also used if a future has
-    `waits_in_session` set. The waiting thread may then have to receive that future's result from
-    the grid itself, so it could sleep forever on this function's plain queue.
+    `waits_in_session` set. The waiting thread may then have to read that future's result from the
+    grid's connection. This function only sleeps on a plain queue, so the thread might never wake.
     """
     futures = set(fs)
     if not all(

@@ -2,9 +2,10 @@
 
 The connection must outlive any single task, so this source runs in the script's own process.
 
-A socket can't be rewound. If the connection breaks or the script's machine fails, lines are lost if
-they were sent but not yet saved in a checkpoint (the saved state from which a restarted script
-resumes). The source warns on stderr whenever that may have happened.
+A socket can't be rewound. Lines can therefore be lost if the connection breaks or the script's
+machine fails. This affects lines that were sent but not yet saved in a checkpoint. A checkpoint is
+the saved state from which a restarted script resumes. The source warns on stderr whenever lines may
+have been lost.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ minutes to restart.
 
 
 class Socket:
-    """A context manager whose value is a function that reads the next batch of lines from a TCP
-    server.
+    """A context manager for a connection to a TCP server. Entering it returns a function that reads
+    the next batch of lines.
 
     Other stream sources have several partitions (separate sequences of records), and a read
     position that is saved in checkpoints. This source has only partition 0, and its position is

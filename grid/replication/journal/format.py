@@ -1,21 +1,21 @@
 """The file format of a journal, in which a member of a Raft group stores its log.
 
-A journal is a sequence of numbered frames. `journal.py` writes each frame in one piece and syncs it
-before it begins the next one. This module builds and parses frames, and does no I/O.
+A journal is a sequence of numbered frames. `journal.py` writes each frame in one piece. It syncs
+one frame before it begins the next. This module builds and parses frames, and does no I/O.
 
 The hard part is to classify an invalid frame after a crash. If a power cut interrupted the write,
-that frame was never acknowledged and can safely be dropped. This is called a torn write. If the
-disk corrupted the frame later, dropping it would make the member forget data that it had
-acknowledged, which Raft does not allow. The journal must then be reported as damaged (Alagappan et
-al., "Protocol-Aware Recovery", FAST 2018). These rules separate the two cases, and any doubt counts
-as damage:
+that frame was never acknowledged and can safely be dropped. This is called a torn write. But the
+disk may instead have corrupted the frame later. Dropping that frame would make the member forget
+acknowledged data, which Raft does not allow. The journal must then be reported as damaged
+(Alagappan et al., "Protocol-Aware Recovery", FAST 2018). These rules separate the two cases, and
+any doubt counts as damage:
 
 - Each frame's checksum also covers all earlier frames, so a swapped, repeated or missing frame is
   detected.
 - Frame n + 1 is written only after frame n was synced. An invalid frame that is followed by a later
   frame is therefore damage.
 - After a torn write, each sector holds either the new bytes or the old content, which is zeroes or
-  the end of the file. A frame whose sectors all arrived but whose checksum is wrong is therefore
+  the end of the file. If all sectors of a frame were written, a wrong checksum therefore means
   damage.
 - A new journal is written under a temporary name, and is renamed only after frame 0 was synced. Any
   error in frame 0 is therefore damage.

@@ -1,9 +1,10 @@
-"""Serves tasks that run on other peers and submit further tasks, such as by calling `grid.map`.
+"""Serves the calls, such as `grid.map`, that tasks make while they run on other peers.
 
 The job's *leader* is the peer that runs its script, and the other peers that run its tasks are
 *helpers*. Only the leader can open a stage, which is the set of tasks of one `map` or of one
-submitted function. A helper therefore forwards the messages (frames) of a calling task to the
-leader, wrapped in `Relay` messages. A number called the token identifies the task's process.
+submitted function. When a task makes a call, its helper therefore forwards the task's messages
+(frames) to the leader. Each frame is wrapped in a `Relay` message. A number called the token
+identifies the task's process.
 
 This module runs on the leader. It passes those frames to the scheduler, and sends the scheduler's
 answers back the same way.
@@ -37,7 +38,9 @@ class RemoteCalls:
         self._relays = Relays(data, self._serve, self.end)
 
     async def run(self) -> None:
-        """Download the frame bodies that are too large to fit into a message, until cancelled."""
+        """Download the frame bodies that are too large to fit into a message. Run until
+        cancelled.
+        """
         await self._relays.run()
 
     def take(self, peer: PeerId, message: Relay) -> None:

@@ -90,8 +90,8 @@ class Call(NamedTuple):
     """The position of a recorded call."""
 
     turn: int
-    """The position of this call's result in the order in which the script received results, or -1
-    if no position was recorded.
+    """The script received its results in some order, and this is the position of this call's
+    result. It is -1 if no position was recorded.
     """
     stage: int
     task: int

@@ -1,9 +1,9 @@
-"""Looks for an honest explanation of why two results of a task differ, in a job with `--verify`.
+"""In a job with `--verify`, looks for an honest reason why two results of a task differ.
 
 Honest machines may round floating-point numbers differently, or list the items of a set in another
-order. The job's leader quarantines (temporarily bans) a peer that returns a wrong result, but must
-not do so for such a difference. In case of doubt, this module therefore treats a difference as
-honest.
+order. The job's leader quarantines (temporarily bans) a peer that returns a wrong result. It must
+not ban a peer for an honest difference. In case of doubt, this module therefore treats a difference
+as honest.
 
 A result is a *segment*, which is a header followed by a pickle and its buffers. The bytes come from
 other peers and may be hostile. This module therefore never unpickles them. It only scans the
@@ -26,6 +26,9 @@ DRIFT: Final = "only floating-point numbers differ, and rounding errors can grow
 ORDER: Final = "the same items appear in a different order"
 FILES: Final = "the task's printed output, written files or stored data differ"
 CLASSES: Final = "the classes in the results differ in their state"
+"""A result includes pickled copies of the script's classes that it uses. This explanation applies
+if the results' values are equal, so the difference is presumably in those classes.
+"""
 LARGE: Final = "the results are too large to find the cause"
 
 BYTES_MAX: Final = 16 << 20
@@ -78,8 +81,9 @@ def explain(right: bytes, other: bytes) -> str:
         return FILES
     if ours == theirs and HEAD.unpack_from(right)[-1]:
         return CLASSES
-    # In this case both pickles hold the same values, but one refers twice to a single object where
-    # the other has two equal objects. That difference is harmless.
+    # In this case both pickles hold the same values, but they share objects differently. One pickle
+    # refers twice to a single object, while the other has two equal objects. That difference is
+    # harmless.
     if our_gets != their_gets and {*ours} == {*theirs}:
         return ORDER
     if ours == theirs:

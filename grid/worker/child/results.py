@@ -1,9 +1,9 @@
 """Collects the results and failures of a worker's tasks, and sends them to the daemon.
 
-A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow, so
-the results of consecutive tasks are pickled together into a segment and sent in one `wire.Done`. A
-failure is sent alone, in a `wire.Failed`. Files that a task wrote and text that it printed are
-attached to its result.
+A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow. The
+results of consecutive tasks are therefore pickled together into a segment and sent in one
+`wire.Done`. A failure is sent alone, in a `wire.Failed`. Files that a task wrote and text that it
+printed are attached to its result.
 
 - Each task is reported exactly once, in order. The bundle's last message is marked `final`.
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
@@ -41,24 +41,23 @@ FLUSH_NS: Final = 50_000_000
 """The longest time that results are collected before they are sent."""
 GIVE_BACK_NS: Final = 250_000_000
 """If a bundle has run for this long, its unstarted tasks are returned to the daemon, so that other
-workers can run them. Bundles are sized to take a fraction of this time, so a bundle that takes this
-long has slower tasks than was estimated.
+workers can run them. Bundles are sized to take a fraction of this time. If a bundle takes this
+long, its tasks are slower than estimated.
 """
 FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
 
-Peers can send up to 64 KiB of results inside a message, and a segment stays below that even with
-one more small result. The limit also ensures that a result with a large buffer is sent at once.
-Pickle refers to such a buffer without copying it, so a later task could modify the buffer if the
-result were left waiting.
+Peers can send up to 64 KiB of results inside a message. A segment of `FLUSH_BYTES` plus one more
+small result still fits. The limit also ensures that a result with a large buffer is sent at once.
+Pickle refers to such a buffer without copying it. If the result had to wait, a later task could
+modify the buffer.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
 its path is sent.
 
-All results pass through the daemon, which would have to copy the data two more times if it came
-through the socket. A segment that exceeds the socket's buffer would also wake both processes
-several times.
+All results pass through the daemon. Data that comes through the socket costs the daemon two extra
+copies. A segment that exceeds the socket's buffer would also wake both processes several times.
 """
 TINY_MAX: Final = 1 << 14
 """The maximum number of scalar results in one segment. Each takes at most 9 bytes, except for huge
@@ -178,14 +177,15 @@ class Reporter:
                 self.flush()
 
     def take_files(self, index: int) -> bool:
-        """Attach the files that have changed since the last call to the result of task `index`.
+        """Collect the files that have changed since this method last ran. Attach them to the result
+        of task `index`.
 
         If that task is already reported, attach them to the first unreported task. Return True if
         any file changed.
         """
         assert self._folder is not None
-        # Without the lock, the clock thread could find no changes after we have taken them, and
-        # send the result before its files are attached.
+        # The lock keeps the clock thread out between taking the changes and attaching them.
+        # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
             files = [*self._folder.take(), *self._take_outside(index)]
             self._attach(index, files)

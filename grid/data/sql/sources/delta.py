@@ -1,11 +1,12 @@
 """Turns one version of a Delta Lake table into a list of Parquet files for a SQL query.
 
 A task reads the table's transaction log with the package `deltalake`. Most data files can then be
-queried as they are. A file is first rewritten by a task if some of its rows have been deleted, or
-if the table maps its columns to other names.
+queried as they are. In two cases, a task must rewrite a file first: some of its rows have been
+deleted, or the table uses column mapping. With column mapping, the files and the table have
+different column names.
 
-A table that requires a reader feature outside `FEATURES` is rejected, because we might return wrong
-rows for it.
+A table is rejected if it requires a reader feature outside `FEATURES`. We might return wrong rows
+for such a table.
 """
 
 from __future__ import annotations
