@@ -1,9 +1,11 @@
 """Converts network addresses between `(host, port)` pairs and text such as "10.0.0.5:4743".
 
-Text comes from two sources, and each has its own parser. `parse_address` reads an address that
-another peer sent or that an invite contains, which must have a port that can be connected to.
-`parse_address_option` reads the value of an option such as `--listen`, in which a user may leave
-out the host or the port, or give port 0 to let the system choose.
+Text comes from two sources, and each has its own parser:
+
+- `parse_address` reads an address from another peer or from an invite. The port is required, and
+  must not be 0.
+- `parse_address_option` reads the value of an option such as `--listen`. The user may leave out the
+  host or the port. Port 0 lets the system choose.
 
 Every `grid` command imports this module, so it must not import anything slow, such as trio.
 """

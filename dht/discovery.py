@@ -1,6 +1,6 @@
 """Finds members of this grid on the local network, even after DHCP has changed their addresses.
 
-The daemon announces itself and looks for other peers with multicast DNS. Some networks block
+The daemon uses multicast DNS to announce itself and to look for other peers. Some networks block
 multicast, so a peer that has lost all its contacts also scans its own subnet.
 
 - An announcement reveals only that a peer exists and on which port. The grid appears as a hash that
@@ -10,8 +10,8 @@ multicast, so a peer that has lost all its contacts also scans its own subnet.
   networks are contacted.
 - The zeroconf library runs in its own thread with its own event loop, and this module never awaits
   its coroutines.
-- A peer scans only if it has no contacts but knows addresses of other machines from earlier. It
-  tries one address at a time, and only in private networks to which its machine belongs.
+- A peer scans only if it has no contacts. It must also know an earlier address of another machine.
+  It tries one address at a time, and only in private networks to which its machine belongs.
 """
 
 from __future__ import annotations
@@ -76,9 +76,9 @@ class Discovery:
     ) -> None:
         """Prepare discovery for a peer that listens at `listening`.
 
-        `unknown` is called with each address that was announced for this grid but at which no other
-        member answers. The caller can then check whether a clone of this machine, with the same
-        key, runs at that address.
+        An address may be announced for this grid although no other member answers there. `unknown`
+        is called with each such address. The caller can then check whether a clone of this machine
+        runs there. A clone has the same key as this machine.
         """
         self._unknown = unknown
         self._host, self._port = listening

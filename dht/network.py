@@ -3,8 +3,8 @@
 The DHT and the transport between peers open their sockets only through `Network`, so tests can
 substitute an in-memory network (`simulations.doubles.network`).
 
-- A peer uses the same port number for TCP and UDP. If the caller asks for port 0, the chosen port
-  is therefore free for both protocols.
+- A peer uses the same port number for TCP and UDP. If the caller asks for port 0, we therefore
+  choose a port that is free for both protocols.
 - A datagram that cannot be sent is treated as lost, without an error. A stream that cannot be
   opened raises `OSError`.
 """

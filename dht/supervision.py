@@ -1,4 +1,4 @@
-"""Keeps an unexpected exception in one of the daemon's activities from ending the others.
+"""Isolates the daemon's activities, so that an exception in one does not end the others.
 
 The daemon does many things concurrently: it leads jobs, runs tasks for other peers, and answers
 messages and commands. In trio, an exception in one task cancels every other task of its nursery, so
@@ -49,8 +49,7 @@ def contained(what: str) -> Iterator[list[Exception]]:
 def log_fault(what: str, error: BaseException) -> None:
     """Log an unexpected `error` that occurred while this peer handled input from the network.
 
-    `what` describes the input. The entry is a single line, unless debug logging is on, which adds
-    the traceback.
+    `what` describes the input. The log entry is a single line. Debug logging adds the traceback.
     """
     cause = error
     while isinstance(cause, BaseExceptionGroup):

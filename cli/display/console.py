@@ -77,7 +77,7 @@ class Console:
         self._write(self._stdout.feed(data, plain=plain) if _is_tty(sys.stdout) else data)
 
     def restore(self) -> None:
-        """Undo any changes that a job's output made to the terminal's colours and cursor."""
+        """Restore the terminal's colours and cursor, if a job's output has changed them."""
         if undo := self._screen.restore():
             with contextlib.suppress(OSError, ValueError):
                 print(
@@ -223,7 +223,8 @@ class Console:
 
     def _error_text(self, text: str) -> None:
         with contextlib.suppress(OSError, ValueError):
-            # stderr escapes characters that its encoding lacks, so this can't fail on them.
+            # If stderr can't encode a character, it escapes the character, so this write raises no
+            # encoding error.
             sys.stderr.write(text)
             sys.stderr.flush()
 

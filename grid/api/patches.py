@@ -1,9 +1,11 @@
 """The registry of all functions that the grid replaces in users' processes.
 
-Scripts and tasks should behave as if they ran in one process. To that end, the grid must notice
-some of their calls, such as `os.chdir` or `open`, and so it wraps those functions.
-docs/reference/patches.md lists the patches and their reasons, and a test compares that list with
-real processes. No other module assigns to a function of the standard library or of a package.
+Scripts and tasks should behave as if they ran in one process. The grid must therefore notice when
+they call certain functions, such as `os.chdir` or `open`. It wraps those functions.
+
+The page docs/reference/patches.md lists the patches and their reasons. A test compares that list
+with the patches in real processes. No other module assigns to a function of the standard library or
+of a package.
 
 A function gets one wrapper, however many parts of the grid are interested in it. Those parts
 register with `notify`, `observe` or `replace`. The wrapper should be indistinguishable from the
@@ -56,7 +58,9 @@ _ALIASES: Final = {
     "_csv.register_dialect": ("csv.register_dialect",),
     "_csv.unregister_dialect": ("csv.unregister_dialect",),
 }
-"""Other names under which the standard library may already hold a function when it is patched."""
+"""Other names that the standard library has for a patched function. These names may be bound before
+the patch is installed, so they are patched too.
+"""
 
 
 class Call:
@@ -180,10 +184,10 @@ def _without_our_frames(trace: TracebackType | None) -> TracebackType | None:
 def _forwarder(file: str, line: int) -> CodeType:
     """Return the code of a function that forwards a call and appears to be at `file` and `line`.
 
-    Python attributes a warning to the frame that called the function which warns. That frame's file
-    and line are shown, and its globals decide which filters apply and whether the warning was shown
-    before. An observed function is therefore called from a frame with the file, line and globals of
-    the real caller.
+    When a function warns, Python attributes the warning to the calling frame. The warning shows
+    that frame's file and line. The frame's globals decide which filters apply and whether the
+    warning was shown before. An observed function is therefore called from a frame with the file,
+    line and globals of the real caller.
     """
     code = (lambda function, args, kwargs: function(*args, **kwargs)).__code__
     return code.replace(co_filename=file, co_firstlineno=line, co_name=FORWARDER_NAME)
@@ -199,7 +203,9 @@ class _Wrapper:
 
     @property
     def __call__(self) -> Any:
-        """The callable that handles this call. As a property, it leaves no frame on the stack."""
+        """The callable that handles this call. `__call__` is a property, so it adds no stack
+        frame.
+        """
         return object.__getattribute__(self, "_patch").resolve()
 
     def __getattribute__(self, name: str) -> Any:
@@ -292,9 +298,9 @@ def _patch(name: str) -> _Patch:
         _BindingWrapper if hasattr(type(original), "__get__") else _Wrapper
     )(patch)
     setattr(owner, attribute, wrapper)
-    # Pickle looks a function up in the module that defines it (`os.chdir` is `posix.chdir`), and
-    # the script may have imported it by name, so we patch those places too. If the script itself
-    # defined the function, its name in `__main__` is left unpatched.
+    # Patch the module that defines the function too, because pickle looks it up there (`os.chdir`
+    # is `posix.chdir`). Also patch `__main__`, because the script may have imported the function by
+    # name. If the script itself defined the function, its name in `__main__` is left unpatched.
     module, defined_as = (
         getattr(original, "__module__", None),
         getattr(original, "__name__", attribute),

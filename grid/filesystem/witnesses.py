@@ -1,10 +1,10 @@
-"""Decides which peers' claims to lead the catalogue are credible.
+"""Decides whether to believe a peer that claims to lead the catalogue.
 
 The catalogue is the replicated list of the files in grid://. After a network partition it can exist
 in several versions, called histories, each with its own Raft group. Peers find the leader by a
-survey, in which each peer reports its standing: which history it holds, and which leader it
-follows. Any peer could falsely report that it leads, and so attract other peers' requests and
-merges. `group.py` and `client.py` therefore filter each survey through this module.
+survey. Each peer answers with its standing, which names its history and its leader. Any peer could
+falsely report that it leads, and so attract other peers' requests and merges. `group.py` and
+`client.py` therefore filter each survey through this module.
 
 A peer with the submit role may change any file anyway, so a leader is credible if one such peer
 follows it. A leader with only the worker role needs other peers to follow it. It cannot fake those
@@ -33,8 +33,8 @@ def believed(
     history has more followers, and if at least one of these conditions holds:
 
     - One of its followers has the submit role.
-    - Its followers number more than half of the largest Raft group. A group's size is the number of
-      its replicas that answered the survey, up to `VOTERS`.
+    - It has more than half as many followers as the largest Raft group has replicas. Only replicas
+      that answered the survey are counted, up to `VOTERS` for each group.
 
     This stops a lone worker from declaring itself the leader.
     """
@@ -65,7 +65,7 @@ def believed(
 
 
 def best_leader(standings: Iterable[Standing]) -> Standing | None:
-    """Return the standing of the leader whose history ranks best, or None if no peer leads."""
+    """Return the standing of the best-ranked history's leader, or None if no peer leads."""
     return min(
         (each for each in standings if each.leader == each.node.peer),
         key=lambda each: each.rank,

@@ -8,8 +8,8 @@ getting fresh memory from the kernel costs more than the copy.
 A block has no name in any file system, so a crash leaves nothing behind. Other processes open it
 through its file descriptor in /proc.
 
-- A block that was sent is reused only after the peer has reported, with `wire.Released`, that no
-  process maps it.
+- A block that was sent is reused only when no other process maps it. The peer reports this with
+  `wire.Released`.
 - Blocks in use and spare blocks together never exceed the size that the peer allows. Spare blocks
   are freed after a few seconds.
 - If no memory is available, `SharedMemory.write` returns "", and the caller uses a file instead.

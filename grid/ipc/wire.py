@@ -38,14 +38,17 @@ INLINE_BYTES_MAX = 1 << 20
 and the message's `path` names that file.
 """
 NAMES_SUFFIX = ".names"
-"""The suffix of a folder whose name is a blob's hash plus this suffix. The folder holds links to
-the blob, which let a task open the blob under its original file names.
+"""A blob's hash plus this suffix is the name of a folder with links to the blob. The links let a
+task open the blob under its original file names.
 """
 
 PROGRESS = struct.Struct("<qqqq")
-"""The layout of the shared memory in which a worker shows the peer its progress. The values are the
-running task (or -1), its start time in monotonic nanoseconds, its bundle's number, and the last
-task that ended.
+"""A worker reports its progress to the peer through shared memory with this layout:
+
+1. The running task, or -1.
+2. That task's start time in monotonic nanoseconds.
+3. The number of that task's bundle.
+4. The last task that ended.
 """
 
 
@@ -53,8 +56,8 @@ CALLS = 2
 """The value of `Stage.kind` for a stage whose calls are submitted one by one."""
 
 SAVES = "saves"
-"""The `Reply.text` with which the peer answers `Resume` if it can save the job's checkpoints. That
-requires the job to have a log.
+"""The peer answers `Resume` with this `Reply.text` if it can save the job's checkpoints. It can do
+so only if the job has a log.
 """
 
 # These are the values of `Failed.kind` for a task that was ended before it could return or raise.
@@ -66,8 +69,13 @@ TIMEOUT = "timeout"
 MEMORY = "memory"
 
 Read = tuple[int, str, int, bool, tuple[str, ...]]
-"""A description of a blob that a task will read: the task's number, the blob's hash, the number of
-bytes read, whether that is the whole blob, and the hex ids of the peers that store it.
+"""Describes one task's read from a blob. The fields are:
+
+1. The task's number.
+2. The blob's hash.
+3. The number of bytes that the task will read.
+4. True if the task reads the whole blob.
+5. The hex ids of the peers that store the blob.
 """
 RESERVED_BYTES = 1 << 44
 """The amount that is added to a task's memory limit when the kernel enforces the limit.
@@ -157,35 +165,35 @@ class Setup(ToChild, tag=1, frozen=True):
     name: str = ""
     """The name of this machine's peer."""
     replay: str = ""
-    """The path of a file that records how an earlier run of the script divided its tasks into
-    segments (see `segment_hints.py`), or "" on the first run.
+    """The path of a file, or "" on the script's first run. The file records how an earlier run
+    divided its tasks into segments (see `segment_hints.py`).
     """
     code: str = ""
     """The folder for this child's own copy of the job's files, or "" if the child works directly in
     the user's folders.
     """
     base_snapshot: str = ""
-    """The folder with the job's files as they were submitted, which the child copies to `code`. For
-    the driver of `grid.connect()`, it is instead the path of the working folder within the job's
-    files.
+    """The folder with the job's files as they were submitted. The child copies this folder to
+    `code`. For the driver of `grid.connect()`, it is instead the path of the working folder within
+    the job's files.
     """
     shared_bytes: int = 0
     """The amount of shared memory that a driver may use to pass large arguments to workers."""
     unsent_folders: tuple[str, ...] = ()
-    """Folders that the script may try to read but that were not sent with the job, relative to
-    `workdir`.
+    """Folders that the script may try to read but that were not sent with the job. The paths are
+    relative to `workdir`.
     """
     inherited: bytes = b""
     """The script's process-wide settings, such as its warning filters, encoded for workers to
     apply. This is used only if the user ran the script directly, with `python job.py`.
     """
     logged: bool = True
-    """True if the peer stores the text that tasks print. If it is false, the peer stores nothing,
-    and displays only the text that long-running tasks print before they finish.
+    """True if the peer stores the text that tasks print. If it is false, the peer stores nothing.
+    It then displays only what long-running tasks print while they are still running.
     """
     unsent: str = ""
-    """The path of a JSON file that lists the files next to the script that were not sent with the
-    job. The names in it are relative to `code`.
+    """The path of a JSON list of unsent files. These files lie next to the script, but were not
+    sent with the job. Their names are relative to `code`.
     """
     is_remote: bool = False
     """True if this is not the machine from which the job was submitted."""
@@ -198,17 +206,17 @@ class Setup(ToChild, tag=1, frozen=True):
     sandbox: SandboxInfo | None = None
     """The description of the child's sandbox, or None if the child is not in a sandbox."""
     loans_folder: str = ""
-    """The read-only folder in which the peer puts links to the blobs that a sandboxed child needs.
-    The value is "" if the child reads the peer's blob store directly.
+    """A read-only folder for a sandboxed child. The peer fills it with links to the blobs that the
+    child needs. The value is "" if the child reads the peer's blob store directly.
     """
     verify: bool = False
     """True if results will be compared between machines, task by task (`--verify`)."""
     sealed: tuple[str, ...] = ()
-    """The names of the secret variables in `env`, whose values must be kept out of pickles."""
+    """The names of the secret variables in `env`. Their values must be kept out of pickles."""
 
 
 class Function(ToChild, tag=2, frozen=True):
-    """Sends a worker the pickled function numbered `fn` as the body.
+    """Sends function number `fn` to a worker. The body is the pickled function.
 
     This message precedes the first `Run` that uses the function.
     """
@@ -223,8 +231,9 @@ class Forget(ToChild, tag=16, frozen=True):
 
 
 class LimitMemory(ToChild, tag=18, frozen=True):
-    """Orders a worker to have the kernel limit its next tasks to `size` bytes, or 0 for no
-    limit.
+    """Orders a worker to set a kernel limit on the memory of its next tasks.
+
+    `size` is the limit in bytes, or 0 for no limit.
     """
 
     size: int
@@ -242,7 +251,7 @@ class Run(ToChild, tag=3, frozen=True):
     stage: int
     fn: int
     first: int
-    """The number of the task whose arguments come first in the segment."""
+    """The number of the segment's first task."""
     lo: int
     hi: int
     attempt: int = 0
@@ -265,8 +274,8 @@ class Run(ToChild, tag=3, frozen=True):
     whether the tasks read anything that varies, such as the clock.
     """
     checks_late: bool = False
-    """True if tasks may share one copy of an object from `grid.put`, which is checked for changes
-    only afterwards. See `grid.api.ref_cache`.
+    """True if tasks may share one copy of an object from `grid.put`. The copy is checked for
+    changes only after the tasks have run. See `grid.api.ref_cache`.
     """
 
 
@@ -291,7 +300,7 @@ class Result(ToChild, tag=4, frozen=True):
 
 
 class Failure(ToChild, tag=5, frozen=True):
-    """Notifies the child that created a stage that a task has failed and will not be retried.
+    """Reports that a task has failed and will not be retried. It goes to the stage's creator.
 
     The body is the pickled exception, or empty.
     """
@@ -306,8 +315,9 @@ class Failure(ToChild, tag=5, frozen=True):
 
 
 class Cancelled(ToChild, tag=6, frozen=True):
-    """Notifies the child that created a stage that the unreported tasks in [lo, hi) were
-    cancelled.
+    """Reports that the unreported tasks in [lo, hi) were cancelled.
+
+    It goes to the child that created the stage.
     """
 
     stage: int
@@ -373,15 +383,16 @@ class Released(ToChild, tag=13, frozen=True):
 
 
 class Broken(ToChild, tag=17, frozen=True):
-    """Notifies a script that was started directly, with `python job.py`, that no task can run.
-    `reason` is for the user.
+    """Notifies a script that no task can run. `reason` is for the user.
+
+    This is sent only to a script that was started directly, with `python job.py`.
     """
 
     reason: str
 
 
 class Printed(ToChild, tag=15, frozen=True):
-    """Sends the driver of `grid.connect()` whole lines that a task has printed, as the body."""
+    """Sends a task's printed text to the driver of `grid.connect()`. The body holds whole lines."""
 
     stage: int
     """The peer's number for the task's stage."""
@@ -521,7 +532,7 @@ class Failed(FromChild, tag=28, frozen=True):
 
 
 class Print(FromChild, tag=29, frozen=True):
-    """Sends the peer text, as the body, that a task wrote to stdout (`fd` 1) or stderr (`fd` 2)."""
+    """Sends a task's printed text to the peer as the body. `fd` is 1 for stdout, 2 for stderr."""
 
     stage: int
     index: int
@@ -568,7 +579,7 @@ class Fetch(FromChild, tag=32, frozen=True):
     `Reply.path` then names the file, and the child owns it.
     """
     name: str = ""
-    """A file name under which to link a blob that is already in the folder `Setup.loans_folder`."""
+    """A file name for a new link to the blob. The blob is already in `Setup.loans_folder`."""
 
 
 class Discard(FromChild, tag=47, frozen=True):
@@ -626,8 +637,8 @@ class Need(FromChild, tag=61, frozen=True):
 class Resume(FromChild, tag=45, frozen=True):
     """Reports that the script has called `grid.resume`, which starts a loop with checkpoints.
 
-    If the loop has saved checkpoints, `Reply.path` is a file with the body of its last `Checkpoint`
-    message.
+    If the loop has saved checkpoints, `Reply.path` names a file. That file holds the body of the
+    loop's last `Checkpoint` message.
     """
 
     id: int
@@ -658,7 +669,7 @@ class Returned(FromChild, tag=35, frozen=True):
     lo: int = -1
     """The first task that is given back, or -1 for the whole bundle."""
     elapsed_us: int = 0
-    """The time spent so far on the bundle's earlier tasks that have not been reported yet."""
+    """The time spent so far on the bundle's earlier tasks. Only unreported tasks count."""
 
 
 class Same(FromChild, tag=36, frozen=True):

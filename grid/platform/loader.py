@@ -38,9 +38,9 @@ def started_with() -> dict[str, str]:
 def restarting_environment() -> dict[str, str]:
     """Return an environment in which this interpreter can be started again.
 
-    This is `os.environ`, except that the variables that are needed to start Python have their
-    original values. A script may have changed or removed those variables for the programs that it
-    runs.
+    This is `os.environ`, except for the variables that Python needs in order to start. Those have
+    their original values. A script may have changed or removed those variables for the programs
+    that it runs.
     """
     now = {
         name: value for name, value in os.environ.items() if not name.startswith(_NEEDED_TO_START)

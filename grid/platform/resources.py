@@ -82,8 +82,8 @@ def proportional_bytes(pids: Iterable[int]) -> tuple[int, int]:
     map.
 
     A page that several of the processes share, for example after a fork, counts once. On a system
-    without /proc, such pages are left out, so the result is never too high. The measurement takes
-    about 10 ms per GB.
+    without /proc, such pages are left out rather than counted twice. The result is thus never too
+    high. The measurement takes about 10 ms per GB.
     """
     if not HAS_PROC:
         return sum(map(_unique_bytes, pids)), 0

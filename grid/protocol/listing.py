@@ -5,11 +5,12 @@ about 10,000 file names. A longer list is cut into pages, and each page is store
 named by its hash). `Outcome.files` then holds placeholder entries, called stand-ins, instead of the
 files. There is one stand-in for each page, and one for each blob that holds the files' contents.
 
-Stand-ins are ordinary `OutputFile` entries, not a new field, for the sake of peers that predate
-this format. Such a peer drops unknown fields when it stores an outcome, but it keeps every blob
-that `Outcome.files` names. Newer machines can therefore still fetch all files from that peer. The
-`grid` command of an older release cannot fetch the files, because it rejects a stand-in's name as
-an absolute path. Its error message includes that name, so the name is worded as advice to upgrade.
+Some peers predate this format. For their sake, stand-ins are ordinary `OutputFile` entries and not
+a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every
+blob that `Outcome.files` names. Newer machines can therefore still fetch all files from that peer.
+The `grid` command of an older release cannot fetch the files, because it rejects a stand-in's name
+as an absolute path. Its error message includes that name, so the name is worded as advice to
+upgrade.
 
 A stand-in has `size` 0. If its blob is a page, its `start` is the number of files on that page.
 Otherwise `start` is 0. Peers never read pages; only the command that fetches the files does.

@@ -16,5 +16,5 @@ with parts of this package too. Start with `replicas.py` and `replica.py`.
   are lost. Read them in this order.
 - `aside.py` preserves stored data that cannot be read.
 - `raft/` is the consensus algorithm, `journal/` is the log's file on disk, and `state/` defines the
-  events and the state that they build.
+  events and the job state that results from them.
 """

@@ -1,8 +1,9 @@
 """Connects one member's Raft state machine to the disk, the network and the clock.
 
 The state machine in `raft/` does no I/O. It takes events and returns effects, such as disk writes
-and outgoing messages. `RaftLoop` is the task in the peer's daemon that feeds it and carries out the
-effects. Both the jobs' logs and the table of `grid://` files are replicated with this loop.
+and outgoing messages. `RaftLoop` is a task in the peer's daemon. It feeds events to the state
+machine and carries out the effects. Both the jobs' logs and the table of `grid://` files are
+replicated with this loop.
 
 The loop works in rounds. A round passes the queued events to the state machine, and then:
 
@@ -13,8 +14,8 @@ The loop works in rounds. A round passes the queued events to the state machine,
 A member therefore never sends a vote or an acknowledgement before the matching record is on disk.
 While the disk is busy, new events wait in the inbox.
 
-Before each message is sent, the journal's fault hook is called with the name of that protocol step,
-so that a simulation can kill the process there.
+The journal (the log on disk) has a fault hook. The loop calls it before sending each message, with
+the name of that protocol step. A simulation can thus kill the process at any such step.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Encrypted, authenticated TCP connections between the peers of a grid.
 
-Start with `mesh.py`, through which the daemon sends messages and requests to other peers by id.
+Start with `mesh.py`. The daemon uses it to send messages and requests to other peers, which it
+addresses by their ids.
 
-- `noise.py` implements the Noise handshake, `hello.py` defines the proofs of identity that it
-  carries, and `channel.py` uses both to encrypt one connection.
+- `noise.py` implements the Noise handshake. `hello.py` defines the proofs of identity that the
+  handshake carries. `channel.py` uses both to encrypt one connection.
 - `link.py` multiplexes messages and requests over a connection, as the frames of `frames.py`.
 - `dialling.py` opens connections. `reception.py` accepts them, at the rate that `pacing.py` allows.
-- `remote.py` holds the state for each other peer, and `twins.py` detects cloned machines.
+- `remote.py` holds each remote peer's connection state, and `twins.py` detects cloned machines.
 - `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.
 - `meter.py` measures the speed of file transfers, and `compression.py` compresses the data if the

@@ -1,7 +1,7 @@
 """Passes the traffic from this peer's connections (its mesh) to the daemon's `MeshHandler`.
 
-An unexpected exception in the handler is logged and affects only the peer whose traffic caused it.
-If the handler fails on a message, that peer's connection is closed. If it fails on a request, only
+An unexpected exception in the handler is logged and affects only the peer that sent the traffic. If
+the handler fails on a message, that peer's connection is closed. If it fails on a request, only
 that request fails.
 """
 

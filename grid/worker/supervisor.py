@@ -6,9 +6,9 @@ back. It passes results and failures to the job's scheduler, and it returns unfi
 runner's queue.
 
 - Workers run untrusted code, so a worker that violates the protocol is killed.
-- When a worker dies, the task that it was running has failed, unless this peer killed the worker
-  for a reason that is not the task's fault. The worker's other tasks are queued again.
-- A task may run out of memory only because earlier tasks leaked memory in the same worker. Such a
+- When a worker dies, its running task counts as failed. The exception is a worker that this peer
+  killed through no fault of the task. The worker's other tasks are queued again.
+- Earlier tasks may leak memory in a worker, and so make a later task run out of memory. That later
   task keeps its slot (its share of the machine's capacity) and is rerun as the first task of a
   fresh worker. It counts as failed only if it fails there too.
 """
@@ -37,12 +37,16 @@ if TYPE_CHECKING:
 ServeRequest = Callable[
     [Callable[[wire.ToChild], None], wire.Message, bytes, tuple[int, int] | None], Awaitable[None]
 ]
-"""A function that answers a task's request to the peer. Its arguments are a function that sends the
-reply, the request, the request's body, and the task's (stage, index).
+"""A function that answers a task's request to the peer. It takes four arguments:
+
+1. A function that sends the reply.
+2. The request.
+3. The request's body.
+4. The task's (stage, index).
 """
 
 ON_PURPOSE = frozenset({"dropped", "idle"})
-"""The reasons for killing a worker that are not the fault of its task."""
+"""If a worker is killed for one of these reasons, its task is not to blame."""
 
 
 class SupervisedRunner(Protocol):
@@ -75,7 +79,7 @@ class WorkerSupervisor:
         self.starting = {False: 0, True: 0}
         """The number of workers that are starting, without GPUs (False) and with GPUs (True)."""
         self.reruns: list[TaskRange] = []
-        """The tasks that are each waiting for a fresh worker after running out of memory."""
+        """The tasks that have run out of memory. Each is waiting for a fresh worker."""
         self.was_tainted = False
         """True once a worker has reported that a task modified an object from `grid.put`. That
         matters because all tasks in a worker share one copy of such an object (see `wire.Tainted`).
@@ -283,9 +287,9 @@ class WorkerSupervisor:
             worker.unmapped(number, clean=False)
         if worker.has_nested_calls:
             self._runner.scheduler.relay_closed(worker)
-        # The tasks are not queued again if the runner is closed, or if the worker was killed in
-        # order to give its task back to the job's leader. They then disappear from the heartbeats
-        # in which this peer lists its tasks, so the leader reassigns them.
+        # Don't queue the tasks again if the runner is closed. The same applies if the worker was
+        # killed to give its task back to the job's leader. This peer's heartbeats then stop listing
+        # the tasks, so the leader reassigns them.
         if self._runner.closed or worker.child.why == "given back":
             return
         index, _ = worker.child.progress()

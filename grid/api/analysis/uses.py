@@ -1,8 +1,8 @@
-"""Finds the functions, variables and attributes of the user's script that a function can reach.
+"""Finds what a function can reach in the user's script: functions, variables and attributes.
 
-`lost_updates.py` uses this to learn which of the script's data a task (a call in a worker process)
-could modify. It runs the search both in the script's process and in the worker, and identifies
-variables by their keys in `Uses.variables`.
+A task is a call in a worker process. `lost_updates.py` uses this module to learn which of the
+script's data a task could modify. It runs the search both in the script's process and in the
+worker. It identifies variables by their keys in `Uses.variables`.
 
 The search starts at the function and follows its globals, its closure variables and the methods
 that its code mentions. It enters only the user's own code, never a library. Names are matched
@@ -24,8 +24,8 @@ from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
-"""The variable name that stands for the object to which a built-in method is bound. If the task's
-function is `results.append`, that object is the list `results`. The name appears in error messages.
+"""A placeholder name for the `__self__` of a built-in method. If the task's function is
+`results.append`, this name stands for the list `results`. The name appears in error messages.
 """
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the calling code doesn't name
@@ -53,7 +53,7 @@ class Uses(NamedTuple):
     assign to.
     """
     owners: list[Any]
-    """The user's objects, classes and functions whose attributes are listed in `variables`."""
+    """The user's objects, classes and functions that own the attributes in `variables`."""
 
 
 def uses_of(function: Any) -> Uses:
@@ -66,8 +66,10 @@ def uses_of(function: Any) -> Uses:
     pending, seen = [function], {0}
 
     def add(names: tuple[str, ...], get: Callable[[], Any]) -> None:
-        """Record under `names` the variable whose value `get` returns. If the value is one of the
-        user's classes or an instance of one, record the value's attributes instead.
+        """Record a variable under `names`. `get` returns the variable's value.
+
+        If the value is one of the user's classes or an instance of one, record the value's
+        attributes instead.
         """
         pending.append(value := get())
         if (

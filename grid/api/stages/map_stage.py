@@ -4,9 +4,9 @@ The peer is the grid's daemon on this machine, and a stage is the set of tasks o
 threads may use a stage at once. The feeder thread (`feed.py`) adds items. The session's reader
 thread stores results as they arrive. The caller iterates over `results()`, which unpickles them.
 
-Items are pickled into segments, each of which holds the arguments of consecutive tasks, and
-segments are sent in messages called pages. In a replay, where the script is run again after a
-failure, segments must end where they ended in the earlier run. `stage.py` has the details.
+Items are pickled into segments. A segment holds the arguments of consecutive tasks. Segments are
+sent in messages called pages. After a failure, the script may be run again, which is called a
+replay. A replay must end its segments where the earlier run did. `stage.py` has the details.
 
 - Results stay pickled until the caller reads them.
 - If the caller drops the iterator without reading from it, all calls still run.
@@ -42,9 +42,9 @@ STALL_S = 0.1
 deadlock, because the input iterator may itself be waiting for that segment's results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
-"""The types of results that the stage is allowed to keep in memory until the caller has read all
-results that arrived with them. For any other type, the stage drops its reference when it yields the
-result, so that the result is freed as soon as the caller is done with it.
+"""Results arrive in batches. Results of these types may stay in memory until the caller has read
+the whole batch. For any other type, the stage drops its reference when it yields the result. The
+result is then freed as soon as the caller is done with it.
 """
 PAGE_BYTES = 512 << 10
 """The size at which a page of small segments is sent. It is well below `wire.INLINE_BYTES_MAX`, so
@@ -74,7 +74,7 @@ class Arrived(NamedTuple):
     path: str = ""
     """The file that holds the results, if they are not in `body`."""
     size: int = 0
-    """The number of bytes to report to the peer as read, for flow control."""
+    """The number of bytes to acknowledge to the peer, for flow control."""
     skip: int = 0
     """The number of values at the start of the data that belong to tasks before `lo`."""
     error: Outcome | None = None
@@ -110,8 +110,8 @@ class MapStage(Stage):
         """
         self._return_exceptions = return_exceptions
         self._absorbing = False
-        """True once `absorb` was called. Each result is then reported to the peer as read when it
-        arrives, so that the peer keeps sending although the caller is not reading.
+        """True once `absorb` was called. The stage then acknowledges each result on arrival, as if
+        the caller had read it. This keeps the peer sending while the caller is not reading.
         """
         self._discarding = False
         """True once `finish` was called for an unread map. Results are then dropped as they
@@ -167,9 +167,10 @@ class MapStage(Stage):
 
     @property
     def recorded(self) -> int:
-        """The number of tasks that must still be added to the current segment, so that it ends
-        where it ended in the script's earlier run. It is 0 if no further segment of such a run is
-        recorded.
+        """The number of tasks that the current segment still needs in a replay.
+
+        With these tasks, the segment ends where it ended in the earlier run. The number is 0 if the
+        record of that run has no further segment.
         """
         with self._lock:
             return max(0, self._cuts[0] - self._writer.count) if self._cuts else 0
@@ -327,8 +328,9 @@ class MapStage(Stage):
 
     @property
     def unread(self) -> bool:
-        """True if more results will arrive, or if unread results are waiting and the caller has not
-        closed the iterator.
+        """True if more results will arrive or unread results are waiting.
+
+        Waiting results don't count once the caller has closed the iterator.
         """
         return not self.over or (bool(self._ready) and not self._unwanted)
 

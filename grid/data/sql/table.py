@@ -55,7 +55,7 @@ def parts_of(file: File) -> tuple[str, ...]:
 
 
 def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
-    """Return the columns that folder names such as `year=2024` define, with one value per file."""
+    """Derive columns from folder names such as `year=2024`. Each column has one value per file."""
     rows = [
         dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:])
         for file in files
@@ -106,7 +106,7 @@ def plain(kind: Any) -> Any:
 
 
 def check_spelling(schemas: Sequence[Any]) -> None:
-    """Raise SqlError if files spell a column's name in different cases, such as `id` and `ID`.
+    """Raise SqlError if files capitalize a column's name differently, such as `id` and `ID`.
 
     The two spellings would become two columns, and a query would silently see only some of the
     values. No error is raised if some file has columns with both spellings.

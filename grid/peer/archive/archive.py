@@ -56,8 +56,8 @@ one message, even if every row has the largest possible size.
 DELETING_SUFFIX: Final = ".removed"
 """A folder is renamed with this suffix before it is deleted, which makes the removal atomic."""
 REMOVED: Final = "removed"
-"""The state that `grid jobs` shows for a removed job. It is also the code of the error that a
-question about such a job raises.
+"""The state that `grid jobs` shows for a removed job. A request about such a job fails with the
+same word as its error code.
 """
 log = logging.getLogger(__name__)
 
@@ -65,8 +65,9 @@ Record = tuple[Entry, dict[str, Any]]
 
 
 def pins_of(job: bytes) -> str:
-    """Return the owner name under which an ended job's files are pinned, which protects them from
-    eviction from the peer's store of files.
+    """Return the owner name under which an ended job's files are pinned.
+
+    The peer's file store never evicts a pinned file.
     """
     return f"outcome:{job.hex()}"
 
@@ -222,8 +223,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self._pin(pins_of(job), blob)
 
     def _cache(self, ended: ArchivedJob) -> None:
-        """Mark a job as most recently used, and unload the least recently used jobs over the
-        limit.
+        """Mark a job as most recently used.
+
+        If too many jobs are loaded, unload the least recently used ones.
         """
         self._loaded[ended.job] = ended
         self._loaded.move_to_end(ended.job)
@@ -289,7 +291,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         self._unpin(pins_of(job))
 
     def _tidy(self) -> None:
-        """Drop the oldest tombstones over the limit, and compact the index and tombstone files."""
+        """Drop the oldest tombstones if there are too many, and compact both index files."""
         tombstones = self._tombstones.entries
         for job in list(islice(tombstones, max(0, len(tombstones) - TOMBSTONES_MAX))):
             self._tombstones.drop(job)

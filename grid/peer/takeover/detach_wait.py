@@ -1,4 +1,4 @@
-"""Waits, for `grid submit -d`, until a job's files have been copied to other machines.
+"""Makes `grid submit -d` wait until a job's files have been copied to other machines.
 
 A user who submits a job with `-d` may switch the machine off as soon as the command returns. At
 first, only that machine has the job's code and input files. The command therefore waits until a

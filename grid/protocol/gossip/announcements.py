@@ -6,12 +6,12 @@ The first leader is the peer that submitted the job, and its key is in the job's
 
 Any later leader was elected by the job's replicas, the peers that store its log. Such a leader's
 announcements include a leader proof, which holds the signatures of a majority of those replicas.
-The receiver must already know at least one signer as a replica. A receiver that doesn't yet know
-the leader as a replica can learn this from the leader's lineage, a chain of signatures that leads
-back to the spec. The leader then counts as a known replica.
+The receiver must already know at least one signer as a replica. The receiver may not yet know that
+the leader is a replica. The leader's lineage can prove it. A lineage is a chain of signatures that
+leads back to the spec. After this proof, the leader counts as a known replica.
 
-Signatures cannot show that the replicas listed in a leader proof are still the job's replicas. To
-check that, `grid.peer.jobs.leader_check` asks the replicas that this peer knows.
+Signatures cannot show that the replicas listed in a leader proof are still the job's replicas.
+`grid.peer.jobs.leader_check` checks this by asking the known replicas.
 """
 
 from __future__ import annotations
@@ -91,9 +91,9 @@ def check_announcement(
     """Raise RefusedError, FencedError or BadSignature unless the job's leader signed
     `announcement`.
 
-    The caller must have verified `spec`. `known` holds the replicas named by leader proofs that
-    were accepted earlier. `believed` is an announcement that was accepted earlier; if it has the
-    same leader proof, the proof is not verified again.
+    The caller must have verified `spec`. `known` holds the replicas from previously accepted leader
+    proofs. `believed` is an announcement that was accepted earlier; if it has the same leader
+    proof, the proof is not verified again.
     """
     _check_branch(announcement.branch)
     if is_first(announcement):

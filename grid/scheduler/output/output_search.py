@@ -4,8 +4,8 @@ The script runs in a private copy of the job's folders. The peer that runs the s
 copy with the original, the *base snapshot*.
 
 A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
-temporary and its other work is still useful. If the job is still over the limit when it ends, as
-many files as fit are kept, and the job fails with an error that says how many were lost.
+temporary and its other work is still useful. If the job is still over the limit when it ends, it
+fails. We keep as many files as the limit allows, and the error says how many were lost.
 
 The job's processes may be running during the search, and could replace a folder with a symbolic
 link. The folders are therefore read only through `grid.storage.trees`, which follows no links. The
@@ -56,7 +56,9 @@ SORTED_AT_ONCE: Final = 20_000
 """Files are sorted in runs of this length, each of which holds the GIL for about 20 ms."""
 
 Found: TypeAlias = tuple[str, int, int, int]
-"""An output file, as its path within the job's folders, its mode, its size and its mtime in ns."""
+"""An output file as (path, mode, size, mtime in ns). The path is relative to the root of the job's
+folders.
+"""
 
 
 @dataclass
@@ -223,8 +225,8 @@ async def warn_of_limits(
     """Watch the script's folder until the script exits, and warn once if it exceeds a limit.
 
     The warning is passed to `tell`, as a key and a text. Counting a million files takes seconds, so
-    counts are rare until the job is near a limit. Between counts, the drop in the whole disk's free
-    inodes and bytes serves as an estimate.
+    counts are rare until the job is near a limit. Between counts, we estimate the output from the
+    disk's loss of free inodes and bytes.
     """
     estimate, free = Tally(), (0, 0)
     counted_s = spent_s = 0.0

@@ -1,4 +1,4 @@
-"""Tracks each helper's granted tasks, so that the leader can ignore its reports on other tasks.
+"""Tracks the tasks granted to each helper, so that the leader can ignore reports on other tasks.
 
 A *helper* is a peer that runs tasks for the leader, and a *grant* is a signed handover of tasks. In
 its heartbeats, a helper *claims* (lists) the tasks that it holds. It may claim a task or report the
@@ -6,9 +6,11 @@ task's result only if it was granted that task.
 
 The leader knows the grants that it made itself. A helper may also have got tasks from another
 helper or from an earlier leader. The helper then proves this with a chain of grants
-(`grid.protocol.grant_chain`). The job's log says which peers have been leaders. An earlier leader's
-grant is valid only for stages (groups of tasks, such as one `map`) that were in the log when the
-current leader took over, so that a former leader can't grant itself tasks of later stages.
+(`grid.protocol.grant_chain`). The job's log says which peers have been leaders.
+
+A *stage* is a group of tasks, such as one `map`. An earlier leader's grant is valid only for stages
+that were in the log at the current leader's takeover. This stops a former leader from granting
+itself tasks of later stages.
 
 This module does no I/O.
 """
@@ -27,9 +29,9 @@ from grid.protocol.messages import Ranges
 from grid.protocol.signed import Signed
 
 UNPROVEN_HEARTBEATS_MAX: Final = 3
-"""The number of consecutive heartbeats in which a helper may claim tasks without a known grant
-before it must drop them. The helper gets this much time because its chains of grants may arrive
-late after a reconnection.
+"""A helper's heartbeat might claim tasks that have no known grant. After this many such heartbeats
+in a row, the helper must drop those tasks. The helper gets this much time because its chains of
+grants may arrive late after a reconnection.
 """
 
 Held = Sequence[tuple[int, Ranges]]
@@ -63,14 +65,13 @@ class Granted(GrantTable):
     def allows(self, peer: PeerId, stage: int, lo: int, hi: int) -> bool:
         """Return True if the peer may report on tasks [lo, hi) of the stage.
 
-        The leader itself may always report. If it got the tasks while it was still a helper, it
-        checked their grants at that time.
+        The leader itself may always report. It may hold tasks from its time as a helper, but it
+        checked their grants when they arrived.
         """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
     def sift(self, peer: PeerId, held: Held) -> tuple[Held, Held]:
-        """Split a heartbeat's claims into those that a grant covers and those that the helper must
-        drop.
+        """Split a heartbeat's claims into two groups: granted tasks, and tasks to drop.
 
         A claim without a grant is in neither group until the helper has made such claims in
         `UNPROVEN_HEARTBEATS_MAX` consecutive heartbeats. Raises RefusedError if a range is

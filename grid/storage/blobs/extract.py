@@ -5,10 +5,10 @@ A pack is a stored file that holds the contents of one or more input files, one 
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.
-- Each file appears under its final name complete and read-only, or not at all.
-- A task that runs as root can write even to a read-only file, so it could corrupt the pack if an
-  input file were a hard link to it. Each file is therefore a copy. On file systems that support it,
-  the copy shares disk blocks with the pack until the copy is changed.
+- A file gets its final name only once it is complete and read-only.
+- A task that runs as root can write even to a read-only file. If an input file were a hard link to
+  the pack, such a task could corrupt the pack. Each file is therefore a copy. On file systems that
+  support it, the copy shares disk blocks with the pack until the copy is changed.
 """
 
 from __future__ import annotations

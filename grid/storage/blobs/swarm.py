@@ -1,8 +1,8 @@
 """Decides which chunk of a large blob to request from which peer, in the manner of BitTorrent.
 
 Often many peers need the same blob at once, for example a job's input file, and only one peer has
-it. If each downloaded the whole blob from that peer, its link would be the bottleneck. The
-downloaders therefore exchange chunks (pieces of 1 MiB) among themselves. `transfer.py` runs one
+it. If they all downloaded the whole blob from that peer, that peer's link would be the bottleneck.
+The downloaders therefore exchange chunks (pieces of 1 MiB) among themselves. `transfer.py` runs one
 `Swarm` on the downloading peer.
 
 There are two kinds of source. A *holder* has the whole blob. A *partial source* is another peer
@@ -10,9 +10,9 @@ that is downloading the blob and has only some chunks.
 
 - Every POLL_S, the swarm asks the holders which other peers are downloading the blob, and asks
   those peers which chunks they have.
-- Each peer starts at a different chunk, and first asks holders only for chunks that no partial
-  source has or has requested. A holder therefore sends each chunk only about once, however many
-  peers download the blob.
+- Each peer starts at a different chunk. At first it asks holders only for rare chunks. A chunk is
+  rare if no partial source has it or has requested it. A holder therefore sends each chunk only
+  about once, however many peers download the blob.
 - A source gets a new request whenever it has answered one, so faster sources deliver more chunks.
 - When a request is overdue, an idle source is asked for the same chunk. A stalled peer therefore
   cannot hold up the end of the download.
@@ -51,8 +51,8 @@ to keep such a slow link busy. More requests would commit us to chunks that a pa
 soon be able to supply.
 """
 OVERDUE_S = 1.0
-"""The shortest time after which a request is overdue, so that an idle source may be asked for the
-same chunk.
+"""The shortest time after which a request is overdue. An idle source may then be asked for the same
+chunk.
 
 This time also limits how long holders are reserved for rare chunks, which are the chunks that no
 partial source has. If no rare chunk has been requested for this long, holders are asked for other
@@ -71,7 +71,7 @@ POLL_S_PER_CHUNK = 1e-5
 often because the answers are long. Processing an answer takes about 1% of the added time.
 """
 CANDIDATES = 16
-"""The number of a partial source's chunks that are compared in order to pick the rarest."""
+"""To pick the rarest chunk from a partial source, we compare this many of its chunks."""
 PASSED_OVER_MAX = 1024
 """The maximum number of chunks that are skipped while searching for a chunk that no partial source
 has. This limits one search to about a millisecond.
@@ -109,8 +109,8 @@ class Source:
         self.gone = ""
         """The reason why the source was dropped from this download, or "" if it was not."""
         self.doubt = ""
-        """The reason why the source is suspended, or "" if it is not. A source is suspended when
-        one of its chunks contradicts the list of chunk hashes, which one holder supplied. The
+        """The reason why the source is suspended, or "" if it is not. One holder supplies the list
+        of chunk hashes. A source is suspended when one of its chunks contradicts that list. The
         source is not dropped, because the chunk may be right and the list wrong.
         """
 
@@ -186,9 +186,9 @@ class Swarm:
         """Prepare a download into `writer`, with each chunk verified against the list `hashes`.
 
         `ask` performs one read and returns None if it fails. `look` asks a peer which chunks it
-        has. `chunk_slots` limits the chunks that all of this peer's downloads have in memory.
-        `holders` are the peers that have the whole blob, best first. The download starts at chunk
-        `first`, modulo the number of chunks.
+        has. `chunk_slots` limits the number of chunks in memory, across all of this peer's
+        downloads. `holders` are the peers that have the whole blob, best first. The download starts
+        at chunk `first`, modulo the number of chunks.
         """
         self._blob = blob
         self._ask = ask
@@ -214,8 +214,8 @@ class Swarm:
         self._missing: OrderedDict[int, None] = OrderedDict.fromkeys(missing)
         """The chunks that still have to be requested, except those in `_shared`."""
         self._shared: OrderedDict[int, None] = OrderedDict()
-        """The chunks that still have to be requested and that a partial source has or is
-        downloading.
+        """The chunks that still have to be requested, but are not rare. A partial source has each
+        of them or is downloading it.
         """
         self._rare_s = -math.inf
         """The time at which a holder was last asked for a chunk that no partial source had."""

@@ -9,8 +9,8 @@ bytes have the right hash.
 
 For a larger blob, the final hash cannot show which holder sent a wrong chunk. We therefore first
 ask one holder for a list of the hashes of all chunks. We then download chunks from all holders in
-parallel (`swarm.py` schedules that) and check each chunk against the list. A holder whose chunk
-contradicts the list is suspended, and the chunk is requested from another holder.
+parallel (`swarm.py` schedules that) and check each chunk against the list. If a holder's chunk
+contradicts the list, that holder is suspended. The chunk is requested from another holder.
 
 The list itself may be false. That shows in one of two ways: either all chunks match the list but
 the whole blob has the wrong hash, or no holder's chunks match the list. We then drop the holder
@@ -18,8 +18,8 @@ that sent the list, lift all suspensions, and start again with a list from anoth
 disk that match the new list are kept. In every case, the blob enters the store only if its whole
 content matches its name.
 
-A holder whose request fails is asked again after a pause, until it has failed `swarm.FAILURES_MAX`
-times in a row. A holder that says that it lacks the blob is dropped at once.
+If a request fails, we ask the holder again after a pause. We drop it after `swarm.FAILURES_MAX`
+failures in a row. A holder that says that it lacks the blob is dropped at once.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ slower than 40 kB/s, or about half a minute per megabyte.
 SCAN_S_PER_BYTE = 2e-8
 """The time that `Transfer.read_part` adds to a read's timeout for each byte of the whole blob.
 
-The holder verifies the whole blob before it answers the first such read. We assume that it does so
-at 50 MB/s or more.
+The holder verifies the whole blob before it answers the first read from `read_part`. We assume that
+it does so at 50 MB/s or more.
 """
 PART_READS_MAX = 4
 """The number of chunks that `Transfer.read_part` requests at once. Four keep a gigabit link
@@ -98,7 +98,7 @@ class Transfer:
         """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
         others.
 
-        `chunk_slots` limits the number of chunks that all of this peer's downloads have in memory.
+        `chunk_slots` limits the number of chunks in memory, across all of this peer's downloads.
         The stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a
         peer which chunks it has. The download starts at chunk `first`, modulo the number of chunks.
         """

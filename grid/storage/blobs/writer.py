@@ -76,8 +76,9 @@ class Writer:
         os.ftruncate(self._fd, size)
 
     async def recheck(self, hashes: bytes) -> None:
-        """Set `have` to the chunks in the file whose hashes match. `hashes` holds the expected
-        32-byte hash of each chunk.
+        """Hash each chunk in the file, and set `have` to the correct chunks.
+
+        `hashes` holds the expected 32-byte hash of each chunk.
         """
         if len(hashes) != self.chunks * BLOB_ID_BYTES:
             raise ValueError(

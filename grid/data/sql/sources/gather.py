@@ -2,11 +2,12 @@
 `Table`.
 
 This is the first step of `grid.sql`, and it runs in the user's script. Files, data frames and lake
-tables (Delta, Iceberg) become lists of Parquet files directly. Database tables take three steps,
-so that only the necessary data is fetched:
+tables (Delta, Iceberg) become lists of Parquet files directly. Database tables take three steps, so
+that only the necessary data is fetched:
 
 1. A task fetches the table's columns.
-2. A task plans the query with an empty table in its place, and derives a SELECT statement.
+2. A task plans the query with an empty table in place of the database table. It derives a SELECT
+   statement.
 3. A task runs that statement and stores the rows.
 """
 
@@ -73,9 +74,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         add(name, name, given.get(name, name), query)
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
-    # Two kinds of entry get a key that contains a space: the tables of a view, and the views that
-    # the query uses only indirectly. Such a key can't collide with the name of a table that the
-    # query uses directly.
+    # A view's tables get keys that contain a space. So do views that the query uses only
+    # indirectly. Such a key can't collide with the name of a table that the query uses directly.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
