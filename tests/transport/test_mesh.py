@@ -579,7 +579,7 @@ async def test_stopped_mesh_says_so(clock: Any, world: World, grid: Grid) -> Non
             nursery.start_soon(ask)
             await asked.wait()
             await one.stop()
-        assert "stops" in str(errors[0])
+        assert "is stopping" in str(errors[0])
         await two.handler.until(lambda: two.handler.count("down"))
 
 
