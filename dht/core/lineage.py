@@ -8,8 +8,8 @@ member.
 A member that may invite can sign a certificate for any key, without the consent of the key's
 holder. A certificate alone therefore does not prove who invited a machine. Only evidence from the
 machine itself counts: the join request that it signed, or the chain that it presented in a
-handshake. Otherwise a hostile member could get innocent machines removed by certifying their keys.
-Revoking the hostile member would then remove those machines too.
+handshake. Without this rule, a hostile member could certify the keys of innocent machines, and
+revoking that member would remove those machines too.
 """
 
 from __future__ import annotations
@@ -89,8 +89,8 @@ def plan(
     If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
     only the machines that `target` certified without an invite are removed, with their descendants.
 
-    Without `with_invited`, the recorded admissions must show which machines used an invite. If
-    `target` is the founder or joined before admissions were recorded, the records may be
+    Without `with_invited`, we rely on the recorded admissions to tell which machines used an
+    invite. If `target` is the founder or joined before admissions were recorded, the records may be
     incomplete, so no machine other than `target` is removed.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}

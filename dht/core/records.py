@@ -60,7 +60,8 @@ def antipode(key: bytes) -> bytes:
 
     In a large grid, records are stored both near their key and near its antipode. A few hostile
     members could generate key pairs until they are the nearest peers to a key, and then hide its
-    records. But the nearer they are to the key, the farther they are from its antipode.
+    records. But the nearer they are to the key, the farther they are from its antipode. The same
+    peers therefore cannot hide the records in both places.
     """
     return key.translate(_COMPLEMENT)
 

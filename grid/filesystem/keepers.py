@@ -6,17 +6,18 @@ provisional copy called a branch (see `group.py`). The original and each branch 
 histories. Confirming a branch makes it permanent. That is allowed only when the original cannot
 still be in use elsewhere.
 
-It is not enough that most of the voters in the branch's old log answer again. That log may be
-outdated, and those voters may since have handed the catalogue to other peers. Every peer, even one
-without a replica, therefore stores the members of the last confirmed group that it heard from.
-These members are called the keepers. To confirm a branch, a majority of its old voters must answer.
-Each of those voters remembers a group of keepers, and a majority of each such group must answer
-too. The same rule applies in turn to the groups that those keepers remember.
+A branch starts from a survivor's Raft log, and the voters in that log are the branch's old voters.
+It is not enough that most of them answer again. That log may be outdated, and those voters may
+since have handed the catalogue to other peers. Every peer, even one without a replica, therefore
+stores the members of the last confirmed group that it heard from. These members are called the
+keepers. To confirm a branch, a majority of its old voters must answer. Each of those voters
+remembers a group of keepers, and a majority of each such group must answer too. The same rule
+applies in turn to the groups that those keepers remember.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
-and F. If C returns while D, E and F are unreachable, it opens a branch. A and B answer, but they
-remember D, E and F as the keepers. The branch therefore stays provisional until two of those answer
-too.
+and F. If C returns while all the others are unreachable, it opens a branch. A and B answer later,
+but they remember D, E and F as the keepers. The branch therefore stays provisional until two of
+those answer too.
 """
 
 from __future__ import annotations

@@ -203,7 +203,7 @@ class FileNode:
         return outcome
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
-        """Wait up to SETTLE_S until `ready` returns True, or until this peer stops leading."""
+        """Wait up to `SETTLE_S` until `ready` returns True, or until this peer stops leading."""
         replica = self.group.replica
         with trio.move_on_after(SETTLE_S):
             while replica is not None and replica.leads() and not ready():

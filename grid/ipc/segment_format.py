@@ -43,7 +43,7 @@ ONE, MANY, CALL = 0, 1, CALLS
 a pair of `args` and `kwargs`, where `kwargs` may be None (`CALL`).
 """
 STORED = 3
-"""The kind of the segments that `grid.put` stores. A segment's hash covers its kind. A stored
-object and an equal argument or result therefore have different hashes. Discarding the stored object
-therefore never deletes that argument or result.
+"""The kind of the segments that `grid.put` stores. Segments are stored and deleted by their hash,
+which covers the kind. A stored object therefore has a different hash than an equal argument or
+result, and discarding the object never deletes that argument or result.
 """

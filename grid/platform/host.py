@@ -12,7 +12,7 @@ from typing import Final
 from grid.platform.features import HAS_PROC, c_function, optional, read_kernel_file
 
 BOOT_CLOCK: Final[int] = optional(time, "CLOCK_BOOTTIME") or time.CLOCK_MONOTONIC
-"""The id of a monotonic clock that includes time spent in suspend. On macOS, CLOCK_MONOTONIC is
+"""The id of a monotonic clock that includes time spent in suspend. On macOS, `CLOCK_MONOTONIC` is
 such a clock.
 """
 

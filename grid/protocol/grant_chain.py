@@ -217,9 +217,9 @@ class HeldChains:
     def show(self, rng: random.Random) -> tuple[Signed, ...]:
         """Return one chain, as proof to another peer that this peer works on the job.
 
-        A leader may start a chain and die before the job's log records its leadership. Such a chain
-        is useless as proof. The returned chain is therefore chosen at random, so that repeated
-        attempts find a valid one.
+        A leader may start a chain and die before the job's log records its leadership. Other peers
+        may then not recognize that leader, and would reject its chain. The returned chain is
+        therefore chosen at random, so that repeated attempts find a valid one.
 
         If this peer holds no tasks, return the chain that it received last. This peer may still
         need a proof, because a task may still be running here after it was reassigned to another

@@ -4,11 +4,11 @@ The variables are part of the job's signed description (its spec), which is sent
 the grid. They may hold passwords, so they are encrypted ("sealed") with a random key. Each job has
 its own key.
 
-The key is sent only to peers that run the job's tasks (in `Give`), store its log (in `Enlist`) or
-are asked to prepare to lead it (in `Prepare`). Those connections are encrypted from end to end. A
-peer that only runs tasks keeps the key in memory. A peer that stores the log also writes the key to
-disk, encrypted ("wrapped") with the peer's own identity key. The peer deletes the job's key when
-the job has ended.
+The key is sent only to peers that run the job's tasks, store its log or are asked to prepare to
+lead it. It travels in the messages `Give`, `Enlist` and `Prepare`, respectively. The connections
+between peers are encrypted from end to end. A peer that only runs tasks keeps the key in memory. A
+peer that stores the log also writes the key to disk, encrypted ("wrapped") with the peer's own
+identity key. The peer deletes the job's key when the job has ended.
 
 A job without variables has the empty key, b"".
 """

@@ -28,7 +28,7 @@ from grid.storage.blobs.disk import Disk
 
 @dataclass(frozen=True)
 class ReplicaStore:
-    """The replicas below `folder`. Simulations use the hook `at` to crash during a write."""
+    """The replicas below `folder`. Tests use the hook `at` to simulate a crash during a write."""
 
     folder: Path
     disk: Disk

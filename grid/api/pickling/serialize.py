@@ -6,7 +6,7 @@ workers, and in which they are stored. Each task's value in a segment is called 
 
 - An item is pickled when it is added, because a task or generator may reuse the object afterwards.
   Large buffers are not copied at that point (see `values.Pickled`).
-- Large buffers are aligned to ALIGNMENT bytes, so that arrays can use a memory-mapped segment
+- Large buffers are aligned to `ALIGNMENT` bytes, so that arrays can use a memory-mapped segment
   without a copy.
 - A segment's bytes depend only on its items.
 - Each class that the script defines is stored once per segment. An item refers to a class by the
@@ -89,7 +89,7 @@ class SegmentWriter:
         """
         self.reads: list[Read] = []
         """The large reads from blobs (stored files) that the segment's tasks will make. Each has at
-        least READ_BYTES_MIN bytes. Each entry starts with the position of the task's item in the
+        least `READ_BYTES_MIN` bytes. Each entry starts with the position of the task's item in the
         segment.
         """
         self._table = ClassTable() if table is None else table
@@ -187,7 +187,7 @@ class SegmentWriter:
     def finish(self) -> tuple[list[Buffer], int]:
         """Return the segment as a list of consecutive parts, and its length in bytes.
 
-        The length is a multiple of ALIGNMENT.
+        The length is a multiple of `ALIGNMENT`.
         """
         self.flush()
         classes = self._table.dump(self._classes) if self._classes else b""
@@ -236,9 +236,9 @@ class Segment(NamedTuple):
 
     `kind` says what each item is:
 
-    - ONE: a single argument.
-    - MANY: a tuple of arguments.
-    - CALL: a pair of `args` and `kwargs`.
+    - `ONE`: a single argument.
+    - `MANY`: a tuple of arguments.
+    - `CALL`: a pair of `args` and `kwargs`.
 
     `has_refs` is true if an item needs a blob.
     """
@@ -429,7 +429,7 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
 def dump_exception(error: BaseException | None, files: list[Any] | None = None) -> bytes:
     """Return a segment that holds a task's exception and the task's file changes, `files`.
 
-    The pickled exception must fit into EXCEPTION_BYTES_MAX, and unpickling it must give an
+    The pickled exception must fit into `EXCEPTION_BYTES_MAX`, and unpickling it must give an
     exception of the original type. If either check fails, up to two more attempts are made. They
     replace large or unpicklable attributes with placeholders. If those attempts fail too, the
     segment holds None instead of the exception. If there is neither a usable exception nor a file

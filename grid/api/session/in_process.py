@@ -52,7 +52,8 @@ class _LocalRequests(Requests):
     """
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
-        # Nothing is sent or awaited here, so `print` is only a placeholder for both functions.
+        # `Requests` takes one function that sends a request and one that waits for the reply.
+        # Neither is needed here, so `print` is a placeholder for both.
         super().__init__(setup, print, print)
         self._folder = folder
 

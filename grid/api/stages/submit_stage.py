@@ -4,8 +4,8 @@ A stage is a numbered group of calls. A `SubmitStage` holds the submitted calls 
 `grid.api.calls` chooses the stage for each call. The peer is the grid's daemon on this machine. The
 reader is the thread that receives the peer's messages. To settle a future means to mark it as done.
 
-- The calling thread sends an isolated call at once. Calls that follow in quick succession are
-  buffered and sent together, in a message called a page.
+- Calls that follow each other in quick succession are buffered and sent together, in a message
+  called a page. The calling thread sends any other call at once.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
 - The stage's lock is never held while the user's code runs or futures are settled. The reader can
   therefore take the lock without risking a deadlock.

@@ -1,7 +1,7 @@
 """Decides which of this machine's folders and GPUs a job's sandbox can access.
 
 By default, a sandboxed job can't see the user's files or the GPUs. The machine's owner shares
-folders with `grid join --share` or the environment variable GRID_SHARE, and shares the GPUs with
+folders with `grid join --share` or the environment variable `GRID_SHARE`, and shares the GPUs with
 `--tag gpu`. This module validates those settings and builds the peer's `Sandbox` from them.
 """
 
@@ -46,7 +46,7 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
 
 
 def shares_in_environment() -> list[str]:
-    """Split GRID_SHARE at its colons, keeping a suffix ":ro" or ":rw" with its path."""
+    """Split `GRID_SHARE` at its colons, keeping a suffix ":ro" or ":rw" with its path."""
     return [
         text for text in re.split(":(?!r[ow](?::|$))", os.environ.get("GRID_SHARE", "")) if text
     ]

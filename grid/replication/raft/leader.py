@@ -7,8 +7,8 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 - It commits an entry once a majority has stored it. This rule applies only to entries from the
   leader's own term (3.6.2). The leader begins its term with a no-op entry, so that older entries
   are committed together with the no-op (6.4).
-- It steps down if a majority has not answered for an election timeout (6.2). The time that is left
-  until then is called its lease.
+- It steps down if a majority has not answered for an election timeout (6.2). The period for which
+  it may keep leading without further answers is called its lease.
 - It adds or removes one voter at a time. The previous change must be committed first, and so must
   an entry from the leader's own term (4.1, with the correction published on raft-dev in July 2015).
 - It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
@@ -53,7 +53,7 @@ class LeaderRole(RaftBase):
 
     progress: dict[NodeId, Progress]
     """The replication state of every other member of the current configuration."""
-    # These two limits are attributes so that a simulation can lower them.
+    # These two limits are attributes so that tests can lower them.
     append_entries_max = APPEND_ENTRIES_MAX
     snapshot_chunk_bytes = SNAPSHOT_CHUNK_BYTES
 

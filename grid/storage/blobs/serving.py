@@ -38,7 +38,7 @@ from grid.storage.blobs.store import BlobStore
 
 HASH_LISTS_MAX = 64
 """The number of chunk hash lists that are cached, because several peers often ask for the same
-list. They take at most 16 MiB.
+list. One list takes at most 256 KiB, so the cache takes at most 16 MiB.
 """
 SWARMS_MAX = 64
 """The number of blobs for which the server remembers the downloading peers."""
@@ -68,9 +68,9 @@ class BlobServer:
         """Return a range of the data that `name` refers to, or None if the data is missing or the
         request is invalid.
 
-        `name` is a blob id with an optional suffix. HASH_LIST_SUFFIX selects the list of chunk
-        hashes instead of the content. CHECKED_SUFFIX makes this peer verify the range before it is
-        returned.
+        `name` is a blob id with an optional suffix. `HASH_LIST_SUFFIX` selects the list of chunk
+        hashes instead of the content. `CHECKED_SUFFIX` makes this peer verify the range before it
+        is returned.
         """
         try:
             if len(name) == BLOB_ID_BYTES:

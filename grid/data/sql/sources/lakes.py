@@ -31,9 +31,7 @@ def file_of(files: Files, path: str) -> grid.File:
 
 @contextlib.contextmanager
 def reading(place: Place) -> Iterator[Path]:
-    """Yield a scratch folder for a task, and turn exceptions from Delta or Iceberg into
-    SqlError.
-    """
+    """Yield a scratch folder for a task, and turn errors from Delta or Iceberg into `SqlError`."""
     with local.scratch() as folder:
         try:
             yield folder
