@@ -1,10 +1,11 @@
 """Decides whether to believe a peer that claims to lead the catalogue.
 
-The catalogue is the replicated list of the files in grid://. After a network partition it can exist
-in several versions, called histories, each with its own Raft group. Peers find the leader by a
-survey. Each peer answers with its standing, which names its history and its leader. Any peer could
-falsely report that it leads, and so attract other peers' requests and merges. `group.py` and
-`client.py` therefore filter each survey through this module.
+The catalogue is the replicated list of the files in grid://, the grid's shared file system. After a
+network partition it can exist in several versions, called histories, each with its own Raft group.
+Peers find the leader by a survey. Each peer answers with its standing, which names its history and
+its leader. Any peer could falsely report that it leads, so that other peers would send it their
+requests and merge their histories into the false leader's. `group.py` and `client.py` therefore
+filter each survey through this module.
 
 A peer with the submit role may change any file anyway, so a leader is credible if one such peer
 follows it. A leader with only the worker role needs other peers to follow it. It cannot fake those

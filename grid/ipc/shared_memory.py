@@ -151,7 +151,7 @@ class _Block:
     def write(self, parts: list[Buffer]) -> None:
         """Fill the block with `parts`, which total `size` bytes. Raises OSError or ValueError."""
         # Fresh memory is filled with write(2). Writing through a mapping would be slower, because
-        # the kernel would first fill the pages with zeros.
+        # the kernel would first fill the memory with zeros.
         if self._is_new:
             self._is_new = False
             with open(self._fd, "wb", closefd=False) as file:

@@ -35,7 +35,7 @@ PAGE_BYTES: Final = 4 << 20
 """The approximate size at which a page is full. Each character of a name counts as one byte."""
 PAGE_BYTES_MAX: Final = 5 * PAGE_BYTES
 """The maximum number of bytes that are decompressed from a page. A character may take up to four
-bytes.
+bytes, and a page may slightly exceed `PAGE_BYTES`, so the factor is five.
 """
 ROW_BYTES: Final = 70
 """The largest size of one file's row in a page, not counting the file's name."""

@@ -1,8 +1,8 @@
 """Finds what a function can reach in the user's script: functions, variables and attributes.
 
 A task is a call in a worker process. `lost_updates.py` uses this module to learn which of the
-script's data a task could modify. It runs the search both in the script's process and in the
-worker. It identifies variables by their keys in `Uses.variables`.
+script's data a task could modify. `lost_updates.py` runs the search both in the script's process
+and in the worker, and identifies variables by their keys in `Uses.variables`.
 
 The search starts at the function and follows its globals, its closure variables and the methods
 that its code mentions. It enters only the user's own code, never a library. Names are matched

@@ -6,8 +6,8 @@ which is an immutable file that other machines can fetch by its hash. The call l
 far, and a worker applies them in order (`folder.py`).
 
 After a failure, the script is run again, and its calls are matched with the recorded ones. The
-files that the script itself wrote must therefore have the same fingerprint in every run (see
-`Layers`).
+match also compares a fingerprint of the files that the script itself wrote, so that fingerprint
+must be the same in every run (see `Layers`).
 
 A file that is open in write-only mode is unfinished, so it is left out. A file that is open for
 both reading and writing is assumed to be a database or a memory map. It is sent with the contents
@@ -117,9 +117,9 @@ class LayerBuilder:
     def own(self) -> dict[str, int]:
         """The fingerprint of each file that the script itself has written, by name.
 
-        This property is set when a script resumes from a checkpoint. Resuming rewrites both the
-        script's files and the files that its tasks returned. Without the saved value, the tasks'
-        files would count as the script's own writes.
+        A checkpoint saves this value, and it is restored when the script resumes. Resuming rewrites
+        both the script's files and the files that its tasks returned. Without the saved value, the
+        tasks' files would count as the script's own writes.
         """
         return {name: number for name, number in self._own.items() if number}
 

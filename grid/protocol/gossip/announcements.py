@@ -6,9 +6,10 @@ The first leader is the peer that submitted the job, and its key is in the job's
 
 Any later leader was elected by the job's replicas, the peers that store its log. Such a leader's
 announcements include a leader proof, which holds the signatures of a majority of those replicas.
-The receiver must already know at least one signer as a replica. The receiver may not yet know that
-the leader is a replica. The leader's lineage can prove it. A lineage is a chain of signatures that
-leads back to the spec. After this proof, the leader counts as a known replica.
+The receiver must already know at least one signer as a replica. If the receiver doesn't yet know
+the leader as a replica, it checks the leader's lineage. A lineage is a chain of signatures that
+leads from a replica back to the spec. If the lineage is valid, the leader counts as a known
+replica.
 
 Signatures cannot show that the replicas listed in a leader proof are still the job's replicas.
 `grid.peer.jobs.leader_check` checks this by asking the known replicas.

@@ -4,12 +4,12 @@ The state machine does no I/O. Its caller passes it one event at a time, and get
 effects, which it must carry out in order:
 
 - The records of a `Persist` must be on disk before the next effect begins. To save fsyncs, the
-  caller may combine the effects of several events. It then writes all Persists in order with one
-  fsync, and carries out the other effects in order afterwards.
+  caller may combine the effects of several events. It then writes all `Persist` effects in order
+  with one fsync, and carries out the other effects in order afterwards.
 - The message of a `Send` may be lost, delayed or duplicated.
-- The process may die between any two effects, or in the middle of a Persist.
+- The process may die between any two effects, or in the middle of a `Persist`.
 
-Each Persist and Send is labelled with a `Point`, so that tests can crash a member at that step.
+Each `Persist` and `Send` is labelled with a `Point`, so that tests can crash a member at that step.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from grid.replication.raft.messages import Config, Entry, NodeId, RaftMessage, R
 class Point(enum.StrEnum):
     """A label for a step of the protocol at which something is written or sent.
 
-    Simulations refer to these labels by name, so the names must not change.
+    Tests refer to these labels by name, so the names must not change.
     """
 
     PERSIST_FOUNDING = "persist.founding"
@@ -74,9 +74,10 @@ class _Value(msgspec.Struct, frozen=True, gc=False):
 
 
 class Tick(_Value, frozen=True):
-    """Time has passed. The caller must send a Tick at the time given by the latest WakeAt effect.
+    """Time has passed. The caller must send a `Tick` at the time given by the latest `WakeAt`
+    effect.
 
-    A Tick at any other time is harmless.
+    A `Tick` at any other time is harmless.
     """
 
 
@@ -89,13 +90,13 @@ class Receive(_Value, frozen=True):
 
 
 class Propose(_Value, frozen=True):
-    """A request to append all of these payloads to the log. The reply is Proposed or Refused."""
+    """A request to append all these payloads to the log. The reply is `Proposed` or `Refused`."""
 
     payloads: tuple[bytes, ...]
 
 
 class Change(_Value, frozen=True):
-    """A request to change the group's members. The reply is Proposed or Refused."""
+    """A request to change the group's members. The reply is `Proposed` or `Refused`."""
 
     config: Config
 
@@ -155,13 +156,13 @@ class Commit(_Value, frozen=True):
 
 
 class ApplySnapshot(_Value, frozen=True):
-    """Replace the application's state with this snapshot. Later Commits continue from it."""
+    """Replace the application's state with this snapshot. The next `Commit` continues from it."""
 
     snapshot: Snapshot
 
 
 class SnapshotWanted(_Value, frozen=True):
-    """The log has grown large, so the caller should soon pass in a Compacted event.
+    """The log has grown large, so the caller should soon pass in a `Compacted` event.
 
     This effect is not repeated until a new snapshot has been stored.
     """
@@ -172,7 +173,7 @@ class SnapshotWanted(_Value, frozen=True):
 class Proposed(_Value, frozen=True):
     """The proposal was appended to the log as the entries [first, last] of `term`.
 
-    The proposal has succeeded only when a Commit contains these entries with the same term.
+    The proposal has succeeded only when a `Commit` contains these entries with the same term.
     """
 
     term: int
@@ -181,7 +182,7 @@ class Proposed(_Value, frozen=True):
 
 
 class Refused(_Value, frozen=True):
-    """The Propose, Change or Compacted event that was just handled had no effect."""
+    """The `Propose`, `Change` or `Compacted` event that was just handled had no effect."""
 
     why: Why
 
@@ -189,8 +190,8 @@ class Refused(_Value, frozen=True):
 class BecameLeader(_Value, frozen=True):
     """This member has become the leader of `term`.
 
-    A new leader begins its term by appending an empty entry (NOOP). Its application state is up to
-    date only once that entry is committed.
+    A new leader begins its term by appending an empty entry (`NOOP`). Its application state is up
+    to date only once that entry is committed.
     """
 
     term: int
@@ -211,9 +212,9 @@ class LeaderKnown(_Value, frozen=True):
 
 
 class WakeAt(_Value, frozen=True):
-    """Pass in a Tick at this time, measured by the clock that is given to `Raft.handle`.
+    """Pass in a `Tick` at this time, measured by the clock that is given to `Raft.handle`.
 
-    This replaces any earlier WakeAt. An infinite time means that no Tick is needed.
+    This replaces any earlier `WakeAt`. An infinite time means that no `Tick` is needed.
     """
 
     time_s: float

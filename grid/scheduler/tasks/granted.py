@@ -9,7 +9,7 @@ helper or from an earlier leader. The helper then proves this with a chain of gr
 (`grid.protocol.grant_chain`). The job's log says which peers have been leaders.
 
 A *stage* is a group of tasks, such as one `map`. An earlier leader's grant is valid only for stages
-that were in the log at the current leader's takeover. This stops a former leader from granting
+that were in the log when the current leader began to lead. This stops a former leader from granting
 itself tasks of later stages.
 
 This module does no I/O.

@@ -8,7 +8,7 @@ The downloaders therefore exchange chunks (pieces of 1 MiB) among themselves. `t
 There are two kinds of source. A *holder* has the whole blob. A *partial source* is another peer
 that is downloading the blob and has only some chunks.
 
-- Every POLL_S, the swarm asks the holders which other peers are downloading the blob, and asks
+- Every `POLL_S`, the swarm asks the holders which other peers are downloading the blob, and asks
   those peers which chunks they have.
 - Each peer starts at a different chunk. At first it asks holders only for rare chunks. A chunk is
   rare if no partial source has it or has requested it. A holder therefore sends each chunk only
@@ -60,14 +60,14 @@ chunks too.
 """
 OVERDUE_CHUNKS = 4
 """On slow links, a request is overdue after this multiple of the typical time per chunk, if that is
-longer than OVERDUE_S.
+longer than `OVERDUE_S`.
 """
 POLL_S = 0.5
 """The interval at which sources are asked which chunks they have and which peers are downloading. A
 download that finishes sooner uses only holders.
 """
 POLL_S_PER_CHUNK = 1e-5
-"""The time that is added to POLL_S for each chunk of the blob. Very large blobs are polled less
+"""The time that is added to `POLL_S` for each chunk of the blob. Very large blobs are polled less
 often because the answers are long. Processing an answer takes about 1% of the added time.
 """
 CANDIDATES = 16
