@@ -1,7 +1,8 @@
 """Finds members of this grid on the local network, even after DHCP has changed their addresses.
 
 The daemon uses multicast DNS to announce itself and to look for other peers. Some networks block
-multicast, so a peer that has lost all its contacts also scans its own subnet.
+multicast, so a peer that has lost all its contacts (the peers in its routing table) also scans its
+own subnet.
 
 - An announcement reveals only that a peer exists and on which port. The grid appears as a hash that
   cannot be computed without the grid's id, and the machine's name does not appear.
@@ -10,8 +11,9 @@ multicast, so a peer that has lost all its contacts also scans its own subnet.
   networks are contacted.
 - The zeroconf library runs in its own thread with its own event loop, and this module never awaits
   its coroutines.
-- A peer scans only if it has no contacts. It must also know an earlier address of another machine.
-  It tries one address at a time, and only in private networks to which its machine belongs.
+- A peer scans only if it has no contacts. It must also know an earlier address of another machine,
+  because the scan uses the ports of such addresses. The peer tries one address at a time, and only
+  in private networks to which its machine belongs.
 """
 
 from __future__ import annotations

@@ -109,7 +109,8 @@ def _show(job: Mapping[str, Any]) -> None:
         else "",
         "files": str(job.get("files") or ""),
         "kept until": _kept_until(job),
-        # Most branch ids share their first 16 characters, so the part after them is shown.
+        # A branch id's first 16 characters give the point at which the branch began. Branches may
+        # share that point, so the part after these characters is shown.
         "branch": short(str(job.get("branch") or "")[16:]) if split else "",
         "recovered": recovered if job.get("recovered") else "",
         "outcomes": _outcomes(job, name),

@@ -10,7 +10,8 @@ An invite has two parts:
   id of the invite's key, so other members can admit the new machine while the inviter is offline.
 
 Nothing that is published reveals the seed. Half of the seed is random, and the other half is a hash
-of the terms, so an attacker cannot substitute a different grant.
+of the terms. A grant is accepted only if its terms have that hash, so an attacker cannot substitute
+a different grant.
 
 The text has a version, a length and a checksum, so that the error message can say whether it is
 truncated, mistyped or from a newer release. Apart from case and white space, each invite has

@@ -1,6 +1,6 @@
 """The intervals and rates of a DHT node's background work (see `dht.kademlia.upkeep`).
 
-The defaults suit grids of up to a few hundred peers. Simulations that run thousands of peers in one
+The defaults suit grids of up to a few hundred peers. Tests that simulate thousands of peers in one
 process lower the rates.
 """
 
@@ -15,7 +15,9 @@ class Tuning:
 
     alive_for_s: float = 3.0
     """A contact (a peer in the routing table) is not pinged if it was heard from within this time.
-    With the defaults, a dead peer is removed after 5 to 9 s.
+
+    A contact is removed after three unanswered requests in a row. Each takes at least 0.7 s to time
+    out. With the default waits and pauses, a dead peer is removed after 5 to 9 s in all.
     """
     pings_per_s: float = 7.0
     """The ping rate of a node with up to 20 contacts. Each contact is then pinged about every 3 s,

@@ -47,7 +47,8 @@ NAMED_PER_TICK = 8
 seconds).
 
 A contact that another peer reports enters the routing table only after the contact has answered a
-ping. At 16 pings a second, the table fills within a minute.
+ping. This limit allows 16 pings a second, so a table of several hundred contacts fills within a
+minute.
 """
 ALARM_S = 5.0
 ALARM_FACTOR = 4
@@ -59,8 +60,8 @@ BOOTSTRAPS_AT_ONCE_MAX = 16
 KEYS_PER_ROUND = 64
 """The maximum number of keys that one round of `Upkeep.replicate` examines."""
 STORES_PER_ROUND = 64
-"""A round of `Upkeep.replicate` stops after sending this many copies, which limits the rate to
-about 13 copies a second.
+"""A round of `Upkeep.replicate` stops after sending this many copies. By default a round runs every
+5 s, so the rate is limited to about 13 copies a second.
 """
 REFRESHES_PER_ROUND = 4
 EXPLORED_PER_ROUND = 4
@@ -156,7 +157,8 @@ class Upkeep:
         due = []
         for contact in list(protocol.suspects.values()):
             state = protocol.rpc.states.of(contact.id)
-            # After two misses, the third and last attempt follows without a pause.
+            # After two misses (unanswered requests), the third and last attempt follows without a
+            # pause.
             pause_s = self._tuning.second_miss_after_s if state.misses < 2 else 0.0
             if now_s >= state.missed_s + pause_s:
                 del protocol.suspects[contact.id]

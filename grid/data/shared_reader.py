@@ -1,4 +1,6 @@
-"""A file object that DuckDB's threads can safely share. `grid://` files use it if DuckDB is loaded.
+"""A file object that DuckDB's threads can safely share.
+
+If DuckDB is loaded, this class is used for the files in the grid's shared file system (`grid://`).
 
 DuckDB 2.0 reads a byte range by calling `seek` and then `read`. Several threads do this on the same
 file object without a lock. With an ordinary file they would get each other's bytes, and a query

@@ -1,4 +1,5 @@
-"""Sends requests to the catalogue, which lists the files in the grid:// file system.
+"""Sends requests to the catalogue, which lists the files in the grid's shared file system
+(grid://).
 
 The catalogue is replicated on a few peers (machines), one of which is its leader. Every peer's
 daemon has a `CatalogueClient`, which finds that leader by asking all reachable peers for their

@@ -1,4 +1,4 @@
-"""One peer's replica of the catalogue, which lists the files in the grid:// file system.
+"""One peer's replica of the catalogue, which lists the files in the shared file system (grid://).
 
 The catalogue is built from a log of changes. Several peers (machines) replicate the log with Raft.
 This module applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of

@@ -19,15 +19,16 @@ one result in ten has a 3 % chance that its first 32 results are all correct.
 """
 SPOT_TRUST_RESULTS: Final = 3
 """The number that replaces `TRUST_RESULTS` in the mode "spot". If a machine's results are always
-wrong, this many checks catch it before any result is used.
+wrong, it is still caught before any of them is used, because all its results are checked until it
+is trusted.
 """
 TRUSTED_SHARE: Final = 0.125
 """The fraction of a trusted peer's results that are still checked in the mode "quorum". If such a
 peer starts to lie, an average of 7 wrong results are accepted before one is checked.
 """
 BATCH_TASKS_MAX: Final = 512
-"""The maximum number of results in one segment. A peer signs a list of the results' hashes, and
-this limit keeps that list within 8 KiB.
+"""The maximum number of results in one segment. A peer signs a list of the results' 16-byte hashes,
+and this limit keeps that list within 8 KiB.
 """
 PLAIN_BYTES_MAX: Final = 4 << 10
 """The largest result that may share a segment with other results."""
@@ -44,7 +45,7 @@ FLAGS_AT: Final = 3
 results are hashed.
 """
 # If two runs of a task give different results, the task is run again under a probe, which watches
-# for innocent causes of the difference. PROBED marks such a run, and each other flag marks one
+# for innocent causes of the difference. `PROBED` marks such a run, and each other flag marks one
 # cause.
 PROBED, CLOCK, LOCAL, MACHINE, CHANCE, NUMERIC = 4, 8, 16, 32, 64, 128
 READS: Final = {
@@ -52,9 +53,10 @@ READS: Final = {
     MACHINE: "it reads process ids, addresses, or the machine's name, properties or network",
     CHANCE: "it uses threads, subprocesses, a folder's file order or unseeded random numbers",
 }
-"""The causes that explain a difference, each with its wording for users. LOCAL (the task reads its
-machine's files or settings) and NUMERIC (it uses code whose rounding depends on the processor) are
-not listed, because they rarely affect results. See `grid.scheduler.verify.ruling.DOUBTS`.
+"""The causes that explain a difference, each with its wording for users. `LOCAL` (the task reads
+its machine's files or settings) and `NUMERIC` (it uses code whose rounding depends on the
+processor) are not listed, because they rarely affect results. See
+`grid.scheduler.verify.ruling.DOUBTS`.
 """
 PROBE_FLAGS: Final = PROBED | LOCAL | NUMERIC | sum(READS)
 

@@ -57,7 +57,7 @@ CALLS = 2
 
 SAVES = "saves"
 """The peer answers `Resume` with this `Reply.text` if it can save the job's checkpoints. It can do
-so only if the job has a log.
+so only if the job has a log (a stored record of its calls and results).
 """
 
 # These are the values of `Failed.kind` for a task that was ended before it could return or raise.
@@ -356,10 +356,11 @@ class Revoke(ToChild, tag=10, frozen=True):
 class Compare(ToChild, tag=11, frozen=True):
     """Asks the driver which tasks have the same arguments as in an earlier run of the script.
 
-    When a script is rerun after a takeover, equal arguments may be pickled to different bytes, and
-    the peer cannot unpickle them to check. The body holds the recorded segment, of `old_bytes`
-    bytes, followed by the segment that the driver has just sent. Both hold `count` tasks, starting
-    at `first`. The driver answers with `Same`, and may send other messages before that.
+    When another peer takes over a job, it runs the script again. Equal arguments may then be
+    pickled to different bytes, and the peer cannot unpickle them to check. The body holds the
+    recorded segment, of `old_bytes` bytes, followed by the segment that the driver has just sent.
+    Both hold `count` tasks, starting at `first`. The driver answers with `Same`, and may send other
+    messages before that.
     """
 
     id: int
@@ -611,9 +612,9 @@ class ListInputs(FromChild, tag=34, frozen=True):
 
 
 class Files(FromChild, tag=60, frozen=True):
-    """Carries a request to the grid:// file system as the body (see `file_requests.py`).
+    """Carries a request to the grid's shared file system (grid://).
 
-    `Reply.text` is the answer.
+    The body is the request (see `file_requests.py`), and `Reply.text` is the answer.
     """
 
     id: int

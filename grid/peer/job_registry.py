@@ -14,8 +14,8 @@ A job's signed spec (its description) is written to its folder before the job is
 outcome is written before the end is reported.
 
 After a restart, a job with a journal (its log on disk) continues. A `grid.connect()` job has no
-journal, because its script ran in a process of the user. If such a job has no outcome after a
-restart, it is recorded as failed.
+journal. Its script runs in the user's own process, which the peer could not start again. If such a
+job has no outcome after a restart, it is recorded as failed.
 """
 
 from __future__ import annotations

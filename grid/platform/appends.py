@@ -11,9 +11,10 @@ Linux can report such calls through seccomp user notification (see seccomp_unoti
 1. The worker installs a filter that matches `open` with O_APPEND and O_CREAT. Its threads and all
    processes that it starts inherit the filter. No other system call is affected.
 2. The worker passes the filter's listener, a file descriptor, to the fork server (the process that
-   forked the worker). The worker can't listen itself, because C code may hold its GIL while opening
-   a file. The listening process must also be an ancestor of the caller, because it reads the
-   caller's memory. Many systems let a process read only the memory of its descendants.
+   forked the worker). The worker can't listen itself, because C code may hold the GIL while it
+   opens a file, and no Python thread could then answer. The listening process must also be an
+   ancestor of the caller, because it reads the caller's memory. Many systems let a process read
+   only the memory of its descendants.
 3. The kernel pauses each matching call. The fork server reads the path from the caller's memory. If
    the file is absent or empty, the fork server writes the path to the worker's log file. It then
    lets the call continue unchanged.
@@ -132,7 +133,7 @@ def _install_filter() -> int:
         b"".join(struct.pack("=HBBI", *each) for each in instructions)
     )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
-    # _WAIT_KILLABLE keeps signals from interrupting a call while the fork server handles it. The
+    # `_WAIT_KILLABLE` keeps signals from interrupting a call while the fork server handles it. The
     # flag needs Linux 5.19, so the second attempt omits it.
     for extra in (_WAIT_KILLABLE, 0):
         numbers = map(

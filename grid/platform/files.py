@@ -102,7 +102,7 @@ def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
     file description locks. Plain POSIX locks never conflict within a process, so on other systems
     this function takes no lock at all.
     """
-    # HAS_PROC confirms that this is Linux, whose layout of `struct flock` is used below.
+    # `HAS_PROC` confirms that this is Linux, whose layout of `struct flock` is used below.
     if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:
         yield
         return

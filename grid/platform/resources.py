@@ -34,7 +34,7 @@ def machine_bytes() -> tuple[int, int]:
 
 
 def tree(pid: int) -> Iterator[int]:
-    """Yield a process and its descendants, at most PROCESSES_MAX in all."""
+    """Yield a process and its descendants, at most `PROCESSES_MAX` in all."""
     if not HAS_PROC:
         yield pid
         with suppress(psutil.Error):

@@ -27,7 +27,8 @@ data.
 
 For example, peer C is cut off from peers A and B, and opens a branch. A and B still have a
 majority, and continue. When the network heals, C receives an announcement from A. The announcement
-is newer than the start of C's branch. C checks that A still leads, and then deletes its own branch.
+is newer than the start of C's branch, which shows that A's group kept its majority. A's history
+therefore wins. C checks that A still leads, and then deletes its own branch.
 """
 
 from __future__ import annotations
@@ -51,9 +52,9 @@ from grid.replication.survey import RECOVERY_S
 ORPHANED_S: Final = RECOVERY_S - 1.0
 """A replica lets another member open a branch only after this much time without a leader.
 
-The member that opens the branch waits slightly longer (RECOVERY_S). That member may have missed the
-leader's last heartbeats, and so started its wait earlier than this replica. Without the margin, it
-would ask too early and be refused.
+The member that opens the branch waits slightly longer (`RECOVERY_S`). That member may have missed
+the leader's last heartbeats, and so started its wait earlier than this replica. Without the margin,
+it would ask too early and be refused.
 """
 
 

@@ -49,7 +49,7 @@ ENLIST_S: Final = 1.0
 afterwards.
 """
 ENLIST_FIRST_S: Final = 3.0
-"""The additional time that a new group waits if no candidate has joined within ENLIST_S."""
+"""The additional time that a new group waits if no candidate has joined within `ENLIST_S`."""
 ENLIST_LATE_S: Final = 5.0
 """The time that a peer is given to answer a request to join a running group."""
 CONNECT_S: Final = 1.0
@@ -119,7 +119,7 @@ class ReplicaClient:
         self._links.post(peer, encode(mail))
 
     def dismiss(self, job: bytes, branch: bytes, node: NodeId) -> None:
-        """Tell `node` that it is not a member of the group, at most once per DISMISS_AGAIN_S."""
+        """Tell `node` that it is not a member of the group, at most once per `DISMISS_AGAIN_S`."""
         now_s = self._clock()
         if now_s < self._dismissed_s.get(node, now_s):
             return
@@ -203,8 +203,8 @@ class ReplicaClient:
         """Enlist all `candidates` at once, and return the incarnations of those that joined in
         time.
 
-        This waits up to ENLIST_S for all of them. If none has joined by then, it waits up to
-        ENLIST_FIRST_S more for the first one.
+        This waits up to `ENLIST_S` for all of them. If none has joined by then, it waits up to
+        `ENLIST_FIRST_S` more for the first one.
         """
         members: dict[PeerId, int] = {}
         waiting = set(candidates)

@@ -6,7 +6,7 @@ the log. But the missing machines may merely be cut off, and may still be runnin
 histories of one job would then exist, and the user should not be shown output from both.
 
 The approach: the peer's daemon runs one `QuorumRecovery` task for each replica (its copy of a job's
-log). When the replica has heard no leader for RECOVERY_S, the task asks the other members about
+log). When the replica has heard no leader for `RECOVERY_S`, the task asks the other members about
 their logs, and `survey.py` picks the survivor that opens the branch. The branch is provisional at
 first: it runs tasks, but its output is held back. It is confirmed once most of the old voters have
 joined it, or after the waiting time that the submitter chose (see `repair.py`). If two histories
@@ -17,10 +17,10 @@ Silence while the machine was suspended says nothing about the leader, so the wa
 the machine wakes up. A job with the `strict` option never branches, and waits for its majority
 instead.
 
-For example, a job has replicas on A, B and C, and A and B lose power. After six seconds, C's survey
-gets no answer, so C opens a branch and restarts the script from its own log. When B returns, it
-joins the branch. Two of the three old voters are then in the branch, so the old group cannot have a
-majority, and the branch is confirmed.
+For example, a job has replicas on A, B and C, and A and B lose power. After `RECOVERY_S` (six
+seconds), C's survey gets no answer, so C opens a branch and restarts the script from its own log.
+When B returns, it joins the branch. Two of the three old voters are then in the branch, so the old
+group cannot have a majority, and the branch is confirmed.
 """
 
 from __future__ import annotations
@@ -82,7 +82,8 @@ class Knowledge(Protocol):
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
         """Return the job's announced `Standing`, its leader, and the announcement's age in seconds.
 
-        A `Standing` holds the branch, the epoch, the version and whether the job has ended.
+        A `Standing` holds the branch, the Raft term, the announcement's sequence number and whether
+        the job has ended.
 
         If there are rival announcements, the highest-ranking one is used. Returns None if no
         announcement of the job is known.
@@ -138,9 +139,9 @@ class QuorumRecovery:
     @property
     def steady(self) -> bool:
         """True if the job is running and this replica has had a leader throughout the last
-        STEADY_S.
+        `STEADY_S`.
 
-        Periods without a leader are ignored if they were shorter than RECOVERY_S, which is too
+        Periods without a leader are ignored if they were shorter than `RECOVERY_S`, which is too
         short to justify a branch. A steady replica objects when another peer claims to have taken
         over the job.
         """

@@ -7,9 +7,9 @@ learner, which receives the log but has no vote, and becomes a voter once it has
 
 Replacing lost members:
 
-- A member is lost when it has been silent for SILENT_S, or for LOST_S if it is also disconnected.
-  The eligible peer with the longest uptime replaces it. A peer that is still running but has lost
-  its replica may rejoin the group.
+- A member is lost when it has been silent for `SILENT_S`, or for `LOST_S` if it is also
+  disconnected. The eligible peer with the longest uptime replaces it. A peer that is still running
+  but has lost its replica may rejoin the group.
 - A lost voter may come back with its log intact. It is therefore kept if no peer can replace it.
   However, it is removed if a majority would then need fewer votes. For example, a group of four
   voters needs three votes, but a group of three needs only two.
@@ -25,7 +25,7 @@ Meeting the job's requirements:
   when they are lost.
 - A running job may start to use a feature that older releases lack. Such a requirement is called a
   need. Each member without the feature is then replaced, or is removed if no replacement is found
-  within REPLACE_S. Lost members are removed too, because their features are unknown. Only then is
+  within `REPLACE_S`. Lost members are removed too, because their features are unknown. Only then is
   the need written to the log.
 
 Confirming and ending:
@@ -33,7 +33,7 @@ Confirming and ending:
 - If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
   back the job's output at first. The output is released when the leader confirms the branch. The
   leader does so once most of the old voters have joined, or after the job's `alone_after_s`.
-- When the job's outcome is in the log, the leader waits up to FAREWELL_S for all members to store
+- When the job's outcome is in the log, the leader waits up to `FAREWELL_S` for all members to store
   the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
 
@@ -68,7 +68,7 @@ LOST_S: Final = ELECTION_S + 0.3
 """A disconnected member counts as lost after this much silence. Its process is probably dead.
 
 This must be longer than the leader's lease. The lease is the time for which a leader may act
-without hearing from a majority. If LOST_S were shorter, a cut-off leader would remove all other
+without hearing from a majority. If `LOST_S` were shorter, a cut-off leader would remove all other
 members and continue as a majority of one.
 """
 UPKEEP_S: Final = 0.25
@@ -78,13 +78,13 @@ BACKOFF_S: Final = 10.0
 REPLACE_S: Final = 15.0
 """The time for which members that lack a feature stay in the group while the leader looks for
 replacements. The job's script waits meanwhile. This is long enough to ask three peers in turn, even
-if each request times out.
+if each request times out after 5 s (`client.ENLIST_LATE_S`).
 """
 RETRY_S: Final = RECOVERY_S + 2.0
-"""During the first RETRY_S seconds of a search for a replacement, the leader asks peers again even
-if they have just refused. Such a refusal is often temporary, because a peer needs time to accept a
-new leader. The peer must first verify that leader's announcement (its signed report of the job's
-state). Alternatively, the previous leader must have been silent for RECOVERY_S.
+"""During the first `RETRY_S` seconds of a search for a replacement, the leader asks peers again
+even if they have just refused. Such a refusal is often temporary, because a peer needs time to
+accept a new leader. The peer does so once it has verified that leader's announcement (a signed
+report of the job's state), or once the previous leader has been silent for `RECOVERY_S`.
 """
 FAREWELL_S: Final = 10.0
 """The longest time that the leader waits for members to store the job's outcome before it dissolves

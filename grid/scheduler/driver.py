@@ -185,7 +185,7 @@ async def start_again(
         with contextlib.suppress(NotLeadingError):
             await recorder.flushed()
         replica.resign()
-        # Losing the leadership abandons the run, which cancels this call.
+        # When this peer loses the leadership, it stops running the job, which cancels this call.
         await trio.sleep_forever()
 
 

@@ -77,7 +77,7 @@ MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
 """The time for which a peer is asked last in every search for a blob. It starts when the peer fails
-to answer within ASK_S.
+to answer within `ASK_S`.
 """
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a

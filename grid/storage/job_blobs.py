@@ -136,7 +136,7 @@ class JobData:
         """
         self.count_slots: Callable[[], Awaitable[int]] = _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
-        """A callback that answers requests about the `grid://` file system."""
+        """A callback that answers requests about the grid's shared file system (`grid://`)."""
         self.quota: Quota | None = None
         """The job's storage limit, or None if the job has the blob store to itself."""
         self._fetcher = fetcher

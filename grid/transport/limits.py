@@ -57,8 +57,8 @@ CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
 """If a second process connects with the key of a connected peer, the first process has this long to
-prove that it is alive. A peer that restarts after a power cut is therefore delayed this long if its
-old connection still looks open.
+prove that it is alive. After a power cut, a peer's old connection may still look open. The
+restarted peer then counts as a second process, and is delayed this long.
 """
 IDLE_S: Final = 300.0
 """A connection that has carried only pings for this long is closed, unless one side has asked to
@@ -103,8 +103,8 @@ HANDSHAKES_OF_SOURCE: Final = (125.0, 256)
 """The rate limit for each host, as (handshakes per second, burst size). It counts only handshakes
 that do not prove membership.
 
-At this rate, even a full queue of `HALF_OPEN_MAX` handshakes gets started before any of them times
-out.
+At this rate, even a full queue of `HALF_OPEN_MAX` handshakes is started within about 4 s, which is
+before any of them times out (`HANDSHAKE_S`).
 """
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
 """The rate per second and the burst size for non-members' handshakes from all hosts together. They

@@ -17,7 +17,7 @@ from grid.transport.link import Link
 
 
 class Dial:
-    """One attempt to connect to a peer. All tasks that need the connection share this attempt."""
+    """One attempt to connect to a peer. All trio tasks that need the connection share it."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -41,7 +41,7 @@ class Remote:
         self.link: Link | None = None
         """The control link, or None if the peer is not connected."""
         self.up = trio.lowlevel.ParkingLot()
-        """The tasks that are waiting for a control link."""
+        """The trio tasks that are waiting for a control link."""
         self.unreported_links: deque[Link] = deque()
         """The control links, open or closed, oldest first. A link stays here until the mesh has
         reported its end to the rest of the daemon.

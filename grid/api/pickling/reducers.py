@@ -8,7 +8,8 @@ does. `pickler.py` finds most reducers through `TABLE` at the end of the file.
 - An object that other processes can import is pickled by name, as usual.
 - A sentinel, such as a module's `MISSING = object()`, is pickled by name, because a copy would fail
   `is` comparisons.
-- A cache arrives empty and a lock arrives unlocked, because a task has its process to itself.
+- A cache arrives empty. A lock arrives unlocked, because the thread that holds it does not exist in
+  the receiving process.
 - Conditions, queues and events are rejected, because a task that waited on a copy would wait
   forever.
 """

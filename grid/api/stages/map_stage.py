@@ -6,7 +6,8 @@ thread stores results as they arrive. The caller iterates over `results()`, whic
 
 Items are pickled into segments. A segment holds the arguments of consecutive tasks. Segments are
 sent in messages called pages. After a failure, the script may be run again, which is called a
-replay. A replay must end its segments where the earlier run did. `stage.py` has the details.
+replay. A replay reuses recorded results, which are looked up by the bytes of their arguments'
+segment. It must therefore end its segments where the earlier run did. `stage.py` has the details.
 
 - Results stay pickled until the caller reads them.
 - If the caller drops the iterator without reading from it, all calls still run.

@@ -91,8 +91,8 @@ def windows(
     - `reduce` combines two values into a new one, and must be associative. The default adds them.
     - `state` is a dict that holds everything your loop keeps from one window to the next. Pass `{}`
       if it keeps nothing. With `state`, the stream saves checkpoints, and the dict is restored in
-      place when another machine takes the job over. Without it, the job's log keeps the whole
-      stream. A TCP source requires `state`.
+      place when another machine takes the job over. Without `state`, the job's log (its record of
+      all calls and results) keeps the whole stream. A TCP source requires `state`.
     - `follow` makes the stream wait for new events. With `follow=False`, the stream stops at the
       source's current end and yields all remaining windows.
     - `until` is an event time. The stream stops after the last window that ends at or before it.

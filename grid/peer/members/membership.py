@@ -217,7 +217,7 @@ def check_still_member(home: Home, membership: Membership) -> None:
 def forget_grid(home: Home) -> None:
     """Delete the home's membership, and everything that the home stores about the other members.
 
-    The home's part of the file system grid:// is deleted too.
+    The home's part of the grid's shared file system (grid://) is deleted too.
     """
     for path in (
         home.membership,

@@ -4,8 +4,10 @@
 example after the only admin machine was lost.
 
 To the grid, a recovery key is an ordinary admin member that happens to exist only as a file. It can
-therefore be revoked, and it stays valid when the machine that made it is revoked. No peer keeps a
-copy of it.
+therefore be revoked. No peer keeps a copy of the key.
+
+Revoking the machine that made a key may revoke the key too (see `dht.core.lineage.plan`). By
+default, the keys that the grid's founder made stay valid when the founder is revoked.
 """
 
 from __future__ import annotations

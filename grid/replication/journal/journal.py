@@ -108,7 +108,7 @@ class _First(codec.Struct, array_like=True, frozen=True):
 
 
 class Journal:
-    """An open journal. Use `create` or `open` to get one. Only one task may write to it."""
+    """An open journal. Use `create` or `open` to get one. Only one trio task may write to it."""
 
     def __init__(self, place: Path, info: ReplicaInfo, disk: Disk, at: FaultHook) -> None:
         self.place = place

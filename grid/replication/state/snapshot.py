@@ -38,7 +38,7 @@ VERSION_WITH_NEEDS: Final = 4
 """The version number for snapshots with the field `needs`. That field lists the features that a
 peer must support to work on the job. An older release would silently ignore the field, so the
 higher version number makes such a release refuse the snapshot. Jobs without such requirements still
-use VERSION, which older releases can read.
+use `VERSION`, which older releases can read.
 """
 
 _Row: TypeAlias = tuple[int, int, Columns, bytes | None]
