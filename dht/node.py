@@ -51,8 +51,9 @@ REPUBLISH_S_MIN = 30.0
 REPUBLISH_TICK_S = 5.0
 REPUBLISHED_PER_TICK = 16
 LOOKUP_TRIES = 2
-"""The number of attempts at a lookup that gets no answer. A second attempt is worthwhile because,
-in a grid of two peers, just three lost datagrams make a lookup fail.
+"""The number of attempts at a lookup that gets no answer. A request is sent three times before it
+fails. In a grid of two peers, a lookup has only one peer to ask. Without a second attempt, just
+three lost datagrams would make that lookup fail.
 """
 OTHER_PLACE_S = 1.0
 """Once the peers at one of a key's two places have returned records, a lookup waits only this long

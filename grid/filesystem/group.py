@@ -1,15 +1,16 @@
-"""Manages this peer's replica of the catalogue, which lists the files in the grid:// file system.
+"""Manages this peer's replica of the catalogue, which lists the grid's shared files.
 
-The catalogue is a replicated log. Up to five peers (machines) each hold one replica of it, and form
-a Raft group. Every peer's daemon has one `Group` object, which creates, loads and deletes the
-replica on that peer. On the leader, it also adds and removes the group's members. It bases its
-decisions on surveys, in which it asks all reachable peers for their status.
+Users name these files with URLs that start with `grid://`. The catalogue is a replicated log. Up to
+five peers (machines) each hold one replica of it, and form a Raft group. Every peer's daemon has
+one `Group` object, which creates, loads and deletes the replica on that peer. On the leader, it
+also adds and removes the group's members. It bases its decisions on surveys, in which it asks all
+reachable peers for their status.
 
 Founding: the catalogue is created when the first file is written. To avoid two catalogues, only the
 reachable peer with the lowest id creates it, and only if no reachable peer has heard of one.
 
 Branching: Raft stops when most replicas are unreachable, but users still need their files. After
-ALONE_S without a leader, the survivor with the most up-to-date log therefore founds a new group
+`ALONE_S` without a leader, the survivor with the most up-to-date log therefore founds a new group
 from its copy. This is called a branch, and each group's log is called a history. A branch is
 provisional until most of the old voters answer again (see `keepers.py`).
 
@@ -341,8 +342,9 @@ class Group:
         statuses = await self._peers.survey(replica.standing if replica.leads() else None)
         mine = replica.standing
         standings = witnesses.believed(statuses, self._peers.may_submit)
-        # `standings` omits any leader that is not credible, together with its followers. `doubted`
-        # is true if the local replica was omitted.
+        # A peer can falsely claim to lead, so `standings` omits any leader with too little support
+        # from other peers, together with its followers. `doubted` is true if the local replica was
+        # omitted.
         best, doubted = (
             witnesses.best_leader(standings),
             all(each.node != mine.node for each in standings),

@@ -1,4 +1,4 @@
-"""Sends the requests of the grid:// file system to peers, and surveys their status.
+"""Sends the requests of the grid's shared file system to peers, and surveys their status.
 
 A peer is the daemon on one machine. The other parts of the file system use this module to talk to
 peers. A request to the local peer is handled by a direct call behind the same interface, so callers

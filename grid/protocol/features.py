@@ -27,8 +27,8 @@ ended jobs. See `grid.peer.jobs.owner_requests`.
 """
 
 FORMAT_1: Final = "format-1"
-"""The peer can read job descriptions that were signed by the first release, 19180a6. See
-`JobSpec.from_earlier_layout`.
+"""The peer can read job descriptions that were signed by the first release (Git commit 19180a6).
+See `JobSpec.from_earlier_layout`.
 """
 
 ABILITIES: Final[dict[str, str]] = {

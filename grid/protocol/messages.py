@@ -11,7 +11,8 @@ A peer is the daemon on one machine, and a job is a submitted script. The messag
 - A *branch* is one version of that log. If most replicas are unreachable, the remaining replicas
   continue the job on a new branch, which is a *descendant* of the old branch. The new branch
   withholds the job's output from users until the branch is *confirmed*. That happens when most of
-  the old branch's voting replicas have joined it, or after the job's `--alone-after` time.
+  the old branch's voting replicas have joined it, or after a timeout, which `grid submit
+  --alone-after` sets.
 - A *blob* is a stored file that is named by its hash.
 
 A message described as a request gets a reply; all others are one-way. A field named `job` holds the
@@ -580,8 +581,8 @@ class Surveyed(Message, tag=55, frozen=True):
 
     incarnation: int
     """The incarnation from the request if it is correct, 1 if it is wrong, and 0 if the sender has
-    no usable replica. The reply never tells the requester an unknown incarnation. Knowing an
-    incarnation is enough to write to that replica.
+    no usable replica. Knowing an incarnation is enough to write to that replica, so the reply never
+    reveals one that the requester doesn't already know.
     """
     term: int = 0
     """The replica's current Raft term."""
@@ -692,7 +693,7 @@ class Release(Message, tag=70, frozen=True):
 
 
 class Files(Message, tag=80, frozen=True):
-    """Carries an encoded request or reply of the grid:// file system
+    """Carries an encoded request or reply of the grid's shared file system
     (`grid.filesystem.messages`).
     """
 

@@ -6,10 +6,10 @@ every member a message and an fsync, so several events share one entry. The lead
 This module does no I/O.
 
 - An ordinary event is due at once if no earlier entry is waiting to be committed. Otherwise it is
-  due after BATCH_DELAY_S.
+  due after `BATCH_DELAY_S`.
 - A patient event is one that no caller is waiting for. It is sent with the next ordinary event, or
-  after PATIENCE_S.
-- All queued events are due at once when they reach BATCH_BYTES.
+  after `PATIENCE_S`.
+- All queued events are due at once when they reach `BATCH_BYTES`.
 
 When the leadership ends, all uncommitted events are marked as lost. The next leader may or may not
 commit them.

@@ -31,7 +31,7 @@ _FOLDER: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 class TooDeepError(Exception):
-    """Folders are nested more than DEPTH_MAX deep."""
+    """Folders are nested more than `DEPTH_MAX` deep."""
 
 
 @contextmanager

@@ -119,7 +119,8 @@ class Credentials:
     """The keys and callbacks that one process uses in all its handshakes.
 
     The Noise static key is generated here and never stored, so it lasts as long as the process.
-    `entropy(n)` returns n secret random bytes, and only simulations replace `os.urandom`.
+    `entropy(n)` returns n secret random bytes. Only tests may replace its default, `os.urandom`, to
+    make their runs repeatable.
     """
 
     grid: bytes

@@ -48,8 +48,8 @@ such a file, the content may depend on the file having been absent. The merge th
 file as if the task had read and modified it.
 """
 read_first: set[str] = set()
-"""The absolute paths that were opened for reading before any write. They are used only if inotify
-is unavailable.
+"""The absolute paths that were opened for reading before any write. inotify normally reports this,
+so the set is used only if inotify is unavailable.
 """
 _log = ""
 

@@ -34,8 +34,8 @@ class ClassTable:
         self._rows: dict[bytes, tuple[str, bytes]] = {}
         self._dumped: tuple[tuple[bytes, ...], bytes] = ((), b"")
         self.prefers_cloudpickle = False
-        """True if the previous value used a class from this table. The next value probably does
-        too, so `pickle_value` tries cloudpickle first.
+        """True if the previous value used a class from this table. Such a value needs cloudpickle.
+        The next value probably does too, so `pickle_value` tries cloudpickle first.
         """
         self.saw_instances = False
         """True if the previous value held objects other than built-in data. The next value probably

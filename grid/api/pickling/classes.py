@@ -41,8 +41,9 @@ def set_namespace(namespace: str) -> None:
     """Set the string from which the identifiers of new classes are derived.
 
     The script's process passes the job's id, and a worker passes a name for the current task. Two
-    runs that pickle the same classes in the same order then assign the same identifiers. A
-    restarted script relies on this to match its calls with the recorded calls.
+    runs that pickle the same classes in the same order then assign the same identifiers. If the
+    script is restarted after a failure, the grid can thus match its calls with those of the earlier
+    run, and reuse their results.
     """
     global _namespace
     with _names_lock:

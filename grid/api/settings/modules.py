@@ -65,7 +65,9 @@ Changes = dict[tuple[str, str], Any]
 
 
 class _Missing:
-    """The value that represents a deleted name. It is pickled, so the class must keep its name."""
+    """The value that represents a deleted name. Don't rename this class. Pickles refer to it by
+    name, and other releases must be able to load them.
+    """
 
 
 class _Imported:

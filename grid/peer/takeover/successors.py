@@ -1,9 +1,9 @@
 """Searches for another machine that can take a job over.
 
 A job's leader is the peer that runs its script. The leader searches if it can't start the job.
-`grid submit -d` leaves a job running in the background. That command also searches before it lets
-the user switch the machine off. A search repeatedly asks other peers to prepare the job (see
-`grid.peer.takeover.readiness`) until one is ready.
+`grid submit -d` leaves a job running in the background. The user may then switch off the submitting
+machine, so that command also searches before it returns. A search repeatedly asks other peers to
+prepare the job (see `grid.peer.takeover.readiness`) until one is ready.
 
 A *voter* is a voting member of the job's Raft group. Only a voter can become the leader, so the
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
@@ -54,8 +54,8 @@ peer may be busy, or may not have heard of the job yet.
 """
 OBSERVE_S: Final = limits.LEASE_S
 """The delay before we infer the readiness of a peer that can't be asked. If such a peer can't run
-the job, it will have told the leader within this time. If the peer only gave up the job because it
-was leaving the grid, it will have disconnected within this time.
+the job, it will have told the leader within this time. A peer that gave up the job because it is
+leaving the grid will have disconnected by then, so it isn't mistaken for a ready peer.
 """
 VOTERS_FIRST_S: Final = 10.0
 """For this long after a search starts, only voters are asked. Outsiders are asked sooner if no

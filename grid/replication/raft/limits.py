@@ -15,12 +15,13 @@ lost without causing an election.
 ELECTION_S: Final = 2.0
 """The minimum election timeout. It must outlast a network outage of one second, such as a Wi-Fi
 handover. TCP doubles its retransmission delay after each attempt, so such an outage can stall a
-connection for 1.7 seconds. The timeout also allows for one heartbeat interval of silence before the
-outage began.
+connection for 1.7 seconds. For example, a first delay of 0.24 s gives attempts at 0.24, 0.72 and
+1.68 s. The timeout also allows for one heartbeat interval of silence before the outage began.
 """
 ELECTION_SPREAD_S: Final = 1.2
 """The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
-simultaneously. A silent leader is typically replaced after about 2.3 s.
+simultaneously. With four followers, the shortest of their random times averages a fifth of this
+value. A silent leader is thus typically replaced after about 2.3 s.
 """
 DOUBT_S: Final = 0.15
 """The maximum delay before a follower starts an election after its connection to the leader broke.

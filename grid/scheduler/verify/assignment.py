@@ -30,7 +30,9 @@ if TYPE_CHECKING:
     from grid.worker.stealing.grants import Granter
 
 GRANT_S: Final = 0.5
-"""One grant contains about this many seconds of work for each of the helper's slots."""
+"""One grant contains about this many seconds of work for each of the helper's slots. A slot
+normally runs one task at a time.
+"""
 AHEAD_TASKS_MAX: Final = 2048
 """The maximum number of tasks that a helper may hold. A helper can produce tiny results faster than
 the leader hashes them. Without a limit, its heartbeats would be delayed behind a long queue of

@@ -1,8 +1,8 @@
 """Downloads blobs from other peers into this peer's blob store.
 
-A blob is a file named by the hash of its content. Each peer has one `Fetcher`, which jobs and the
-`grid://` file system share. The fetcher coordinates the callers, and `transfer.py` performs each
-download.
+A blob is a file named by the hash of its content. Each peer has one `Fetcher`, which serves both
+jobs and the grid's shared file system. The fetcher coordinates the callers, and `transfer.py`
+performs each download.
 
 - A blob enters the store only after its hash has been verified.
 - Callers that want the same blob share one download. The first caller runs it while the others

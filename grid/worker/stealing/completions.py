@@ -219,7 +219,8 @@ class CompletionQueue:
         """Make one new batch from as many old batches as fit. Old batches went to a previous
         leader.
 
-        The new leader waits for all of these results, so fewer batches make the takeover faster.
+        The new leader waits for all of these results, so fewer batches let it resume the job
+        sooner.
         """
         ranges: list[TaskRange] = []
         blobs: list[bytes] = []

@@ -52,8 +52,9 @@ if TYPE_CHECKING:
     from grid.worker.runner import TaskRunner
 
 SEGMENTS_MAX = 512
-"""The maximum number of segments in one grant, which keeps their table under 50 KiB. A segment
-holds the pickled arguments of consecutive tasks.
+"""The maximum number of segments in one grant. A segment holds the pickled arguments of consecutive
+tasks. The grant describes each segment in under 100 bytes, not counting references to stored files.
+These descriptions thus take under 50 KiB.
 """
 STAGE_BYTES = 512
 """The approximate size of a signed declaration. In a declaration, the leader names the function and

@@ -24,8 +24,8 @@ POOL_BYTES_MIN = 16 << 20
 def limit_bytes() -> int:
     """Return this task's memory limit, or 0 if it has none."""
     limit = resource.getrlimit(resource.RLIMIT_DATA)[0]
-    # RESERVED_BYTES is larger than any real limit, so `limit % RESERVED_BYTES` is the real limit
-    # whether or not RESERVED_BYTES has been added yet.
+    # `RESERVED_BYTES` is larger than any real limit, so `limit % RESERVED_BYTES` is the real limit
+    # whether or not `RESERVED_BYTES` has been added yet.
     return 0 if limit == resource.RLIM_INFINITY else limit % RESERVED_BYTES
 
 
