@@ -141,7 +141,7 @@ class Replica:
 
         `found` is given if this replica founds a new group and is to lead it. `enlister` is the
         peer that requested this replica, and `key` is the job's encryption key. The job may require
-        optional features of peergrid. Those are added to `needs`, this peer's table of required
+        optional protocol features. Those are added to `needs`, this peer's table of required
         features.
 
         `collect` is called when this replica has applied its first entry as leader, and whenever
@@ -447,8 +447,9 @@ class Replica:
         lack the feature only if its machine was later downgraded to an older release. The replica's
         journal stays on disk.
         """
-        # `add` raises RefusedError if the job already requires too many features. The error can be
-        # ignored, because this peer is then barred from the job anyway.
+        # `add` raises RefusedError if the job already requires too many features. The limit is far
+        # above the number of features that this release has. This peer then lacks some of them and
+        # is barred from the job anyway, so the error can be ignored.
         with suppress(RefusedError):
             self.needs.add(self.spec, needs)
         if missing := [name for name in needs if name not in self.needs.own]:

@@ -218,8 +218,8 @@ def _depends_on_state(loop: ast.For, restored: set[str]) -> bool:
 def _summary(value: Any, depth: int = 2) -> object:
     """Return a small summary of a value. If two summaries differ, the values differ too.
 
-    The summary must not keep a `Ref` or `File` alive, because that would stop a checkpoint from
-    deleting the stored data.
+    A `grid.Ref` or `grid.File` refers to data stored on the grid. A checkpoint can delete that data
+    only if no such object is alive, so the summary must not hold one.
     """
     numpy, generators = sys.modules.get("numpy"), sys.modules.get("numpy.random")
     if isinstance(value, float | complex):

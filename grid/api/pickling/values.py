@@ -4,7 +4,7 @@ called segments.
 - The standard C pickler is tried first because it is the fastest. cloudpickle is used only if the C
   pickler fails, or if the value refers to the `__main__` module, which a worker can't import.
 - The bytes of a value never depend on the values that were pickled before it.
-- A buffer of at least OUT_OF_BAND_BYTES, such as the data of a numpy array, is kept outside the
+- A buffer of at least `OUT_OF_BAND_BYTES`, such as the data of a numpy array, is kept outside the
   pickle to avoid copies. A writable buffer is still writable after loading, provided that it is
   loaded from writable memory.
 
@@ -254,7 +254,7 @@ def pickle_call(
 ) -> bytes | Pickled:
     """Pickle the arguments of one submitted call as the pair `(args, kwargs or None)`.
 
-    This is the format of an item in a segment of kind CALL.
+    This is the format of an item in a segment of kind `segment_format.CALL`.
     """
     large, scalars = False, not kwargs
     for value in args:

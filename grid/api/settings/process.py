@@ -10,8 +10,8 @@ Settings are therefore watched in several ways:
 
 - Settings that are quick to read are polled at every call.
 - Most others are read only after one of their setters has run. The setters are patched to report
-  their calls (`grid.api.patches`). An audit hook would need no patches, but it makes `id()` ten
-  times slower.
+  their calls (`grid.api.patches`). An audit hook would need no patches, but Python would also call
+  it for every `id()`, which makes that function ten times slower.
 - The rest are sampled, which means that they are read only when a function is sent and between a
   worker's tasks.
 

@@ -1,9 +1,9 @@
 """Makes `grid submit -d` wait until another machine has shown that it could take a job over.
 
-A user who submits a job with `-d` may switch the machine off as soon as the command returns. Copies
-of the job's log and files don't make that safe. A machine with such copies might still lack the
-job's version of Python, or be unable to install the job's packages. The job would then stall until
-the submitting machine is back.
+`-d` leaves the job running in the background, so the user may switch the machine off as soon as the
+command returns. Copies of the job's log and files don't make that safe. A machine with such copies
+might still lack the job's version of Python, or be unable to install the job's packages. The job
+would then stall until the submitting machine is back.
 
 A voter is a voting member of the job's Raft group. Only a voter can become the job's leader and run
 its script. This module therefore asks other machines to prepare the job (see `successors.py`) until

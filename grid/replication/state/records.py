@@ -149,8 +149,8 @@ class _NamedTable(RangeTable):
 class Results(_NamedTable):
     """The completed tasks of a stage.
 
-    The columns are first, blob, offset, size, peer, elapsed_us and turn - lo. The turn is stored as
-    a difference so that the value stays correct when a row is split.
+    The columns are `first`, `blob`, `offset`, `size`, `peer`, `elapsed_us` and `turn - lo`. The
+    turn is stored as a difference so that the value stays correct when a row is split.
     """
 
     __slots__ = ()
@@ -196,7 +196,7 @@ class Results(_NamedTable):
 class Segments(_NamedTable):
     """The arguments of a stage's tasks.
 
-    The columns are first, count, size, blob, offset, and the two halves of the digest.
+    The columns are `first`, `count`, `size`, `blob`, `offset`, and the two halves of the digest.
     """
 
     __slots__ = ()

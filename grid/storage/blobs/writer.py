@@ -1,7 +1,7 @@
 """Writes a downloaded blob to disk chunk by chunk, so that the download can resume after a crash.
 
 A blob is a file named by the hash of its content. Its chunks of 1 MiB may arrive in any order, and
-chunk number i belongs at offset i * CHUNK_BYTES. The downloader has a list with the expected hash
+chunk number i belongs at offset `i * CHUNK_BYTES`. The downloader has a list with the expected hash
 of each chunk.
 
 - A chunk is written only if it has the expected hash.

@@ -302,7 +302,9 @@ class JobProcesses:
 
     @property
     def pids(self) -> list[int]:
-        """The outermost process of each fork server that is running."""
+        """The process id of each running fork server. For a server in a sandbox, this is the id of
+        the process that runs the sandbox.
+        """
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
     async def start_worker(self) -> Child:
