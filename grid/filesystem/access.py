@@ -1,8 +1,8 @@
-"""Decides which peer may make which request to the `grid://` file system.
+"""Decides which peer may make which request to `grid://`, the grid's shared file system.
 
 The file names are kept in the catalogue, a table that several peers replicate with Raft. A member
 of the grid is either a submitter, which may submit jobs, or a worker, which may not. `node.py`
-checks every incoming request against RULES, and a request without a rule is refused.
+checks every incoming request against `RULES`, and a request without a rule is refused.
 
 Members of any role store files and replicate the catalogue. Otherwise a grid of one laptop and some
 workers would lose its files whenever the laptop is closed. A worker can therefore become the
@@ -62,7 +62,7 @@ RULES: Final[dict[type, Who]] = {
     **dict.fromkeys((asked.Found, asked.Hold, asked.Check), Who.MEMBER),
     asked.Enlist: Who.REPLICA,
     asked.Release: Who.LEADER,
-    # A Commit request carries one of the following operations, and that operation's rule applies.
+    # A `Commit` request carries one of the following operations, and that operation's rule applies.
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
     # A merge brings a separately started catalogue into this one. Any member may request a merge,
@@ -76,7 +76,7 @@ RULES: Final[dict[type, Who]] = {
 
 @dataclass
 class FileAccess:
-    """Applies RULES to the requests that one peer receives."""
+    """Applies `RULES` to the requests that one peer receives."""
 
     peers: Peers
     group: Group
@@ -116,8 +116,8 @@ class FileAccess:
         """Return the level of trust for a catalogue that `peer` asks to merge into ours.
 
         A peer starts a separate catalogue only after it has been cut off from the leader for
-        ALONE_S. This method runs on the leader. A worker's catalogue can't be genuine if the worker
-        was in contact with the leader within that time. The method then raises NoAnswer.
+        `ALONE_S`. This method runs on the leader. A worker's catalogue can't be genuine if the
+        worker was in contact with the leader within that time. The method then raises NoAnswer.
         """
         if self.peers.may_submit(peer):
             return Source.SUBMITTER

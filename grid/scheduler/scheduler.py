@@ -9,7 +9,8 @@ tracking of tasks from `Dispatcher`, and adds three things:
 - It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
   which handles the frames (messages) that the process sends.
 - It removes obsolete stages. A stage consists of the tasks of one `map` or one function. Stages
-  become obsolete when the script saves a checkpoint of its state.
+  become obsolete when the script saves a checkpoint of its state, because a restarted script
+  resumes from that state and skips the calls that led to it.
 """
 
 from __future__ import annotations

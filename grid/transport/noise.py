@@ -64,7 +64,7 @@ class CipherState:
         return sealed
 
     def encrypt_into(self, ad: Buffer, plaintext: Buffer, out: memoryview) -> None:
-        """Encrypt directly into `out`, which must have len(plaintext) + TAG_BYTES bytes."""
+        """Encrypt directly into `out`, which must have `len(plaintext) + TAG_BYTES` bytes."""
         self._aead.encrypt_into(self._nonce(), plaintext, ad, out)
         self.n += 1
 

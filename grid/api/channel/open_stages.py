@@ -74,8 +74,9 @@ class OpenStages:
 
     def __init__(self, recorded_cuts: Record) -> None:
         self.lock = threading.RLock()
-        """The lock of this table. It also guards `Session.error`. If a stage opens while the
-        session fails, the stage is therefore either refused or notified.
+        """The lock of this table. It also guards `Session.error`. The session checks that field and
+        adds a new stage in one step under this lock. A stage that opens while the session fails is
+        therefore either refused, or added in time to be told of the failure.
         """
         self.by_number: dict[int, Stage] = {}
         self.maps: weakref.WeakSet[Any] = weakref.WeakSet()

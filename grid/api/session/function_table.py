@@ -61,8 +61,9 @@ class Functions:
         """Pickle `function`, and send it unless the same bytes were sent before.
 
         `given` holds the iterables from which the function's arguments will come, such as those
-        passed to `map`. A task might change an object that the caller still uses, and the iterables
-        help to detect this. Such a change needs a warning, because the caller won't see it.
+        passed to `map`. A task changes only its own copy of an argument, so the caller won't see
+        the change. If the caller may later read the iterables or their items, workers watch the
+        arguments in order to report such a change.
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """

@@ -523,7 +523,8 @@ class HostedJobs:
     def standing(self, job: JobId) -> tuple[Standing, PeerId, float] | None:
         """Describe the highest-ranking announcement of a job, or return None if there is none.
 
-        The result is the announcement's rank, the leader that it names, and its age in seconds.
+        The result is the announcement's rank, the leader that it names, and its age in seconds. The
+        rank consists of the fields that `grid.protocol.branches.wins` compares.
         """
         entry = self.jobs.board.get(job)
         if entry is None:
@@ -572,8 +573,8 @@ class HostedJobs:
                 if replica.job_state.outcome is None:
                     with contained(f"leading job {replica.job.hex()[:8]}") as faults:
                         await self._lead_now(held, replica, term)
-                    # The run could not even record a failure. Stop this replica so that another
-                    # peer takes over.
+                    # A run normally records its errors as the job's outcome. An error that arrives
+                    # here was not recorded. Stop this replica so that another peer takes over.
                     if faults:
                         replica.stop(FAILED)
                 # The job has ended. The previous leader may have died before announcing the end, so

@@ -131,7 +131,7 @@ class MemberCommands:
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
-        # A revocation holds at most KEYS_MAX keys. Any further machines lose their membership
+        # A revocation holds at most `KEYS_MAX` keys. Any further machines lose their membership
         # anyway. They were admitted through a revoked machine, and the revocation doesn't list them
         # as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]

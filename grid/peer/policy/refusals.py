@@ -1,8 +1,8 @@
 """Summarises the network traffic that this peer has rejected since it started.
 
-Three layers count events by name: the DHT, the connections between peers, and the router. This
-module picks out the counters that stand for rejections, and formats them for `grid status --json`
-and `grid doctor`.
+Three layers count events by name: the DHT, the connections between peers, and the router that
+passes each incoming message to its handler. This module picks out the counters that stand for
+rejections, and formats them for `grid status --json` and `grid doctor`.
 """
 
 from __future__ import annotations

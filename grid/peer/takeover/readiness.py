@@ -1,10 +1,10 @@
 """Finds out whether this machine can start a job, by trying to start it.
 
-A job's leader asks for this check before it hands the job over to another machine. `grid submit -d`
-also asks for the check before it tells users that they can switch off their own machine. A fixed
-list of conditions would not be enough, because too much can go wrong. The job's Python may be
-missing, the package index may be unreachable, the disk may be full, and the sandbox or a worker may
-fail to start.
+A job's leader is the machine that runs its script. The leader asks for this check before it hands
+the job over to another machine. `grid submit -d` also asks for the check before it tells users that
+they can switch off their own machine. A fixed list of conditions would not be enough, because too
+much can go wrong. The job's Python may be missing, the package index may be unreachable, the disk
+may be full, and the sandbox or a worker may fail to start.
 
 A *trial* therefore does everything that a leader does before running the script. The trial opens a
 workspace (a folder with the job's Python, packages and input files). It then starts one worker

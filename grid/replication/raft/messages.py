@@ -87,7 +87,7 @@ class Config(codec.Struct, array_like=True, frozen=True, gc=False):
 
 
 def config_of(voters: object, learners: object = ()) -> Config:
-    """Return a sorted Config, given two iterables of NodeIds.
+    """Return a sorted `Config`, given two iterables of `NodeId` objects.
 
     Raises ValueError if the configuration is invalid.
     """
@@ -108,8 +108,8 @@ class Kind(enum.IntEnum):
 class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
     """One entry of the log.
 
-    `term` is the term in which a leader created the entry. In a CONFIG entry, `data` is an encoded
-    Config.
+    `term` is the term in which a leader created the entry. In a `CONFIG` entry, `data` is an
+    encoded `Config`.
     """
 
     index: Annotated[int, msgspec.Meta(ge=1, le=INDEX_MAX)]
@@ -124,7 +124,7 @@ class Entry(codec.Struct, array_like=True, frozen=True, gc=False):
 
     @property
     def config(self) -> Config:
-        """The configuration of a CONFIG entry. Raises CodecError."""
+        """The configuration of a `CONFIG` entry. Raises CodecError."""
         return codec.decode(self.data, Config)
 
 
@@ -179,7 +179,7 @@ class RequestVote(codec.Struct, array_like=True, frozen=True, gc=False, tag=1):
 
 
 class VoteReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """The reply to a RequestVote.
+    """The reply to a `RequestVote`.
 
     `term` is the voter's current term, except that a granted pre-vote repeats the requested term.
     """
@@ -205,7 +205,7 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
 
 
 class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """The reply to an AppendEntries, or to the last chunk of a snapshot.
+    """The reply to an `AppendEntries`, or to the last chunk of a snapshot.
 
     If `ok` is set, the follower has the leader's log up to `index` on disk. If `ok` is not set:
 
@@ -241,7 +241,7 @@ class InstallSnapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=
 class SnapshotReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=6):
     """The follower has the first `offset` bytes of the snapshot at `index`, and waits for more.
 
-    When the snapshot is complete, the follower sends an AppendReply instead.
+    When the snapshot is complete, the follower sends an `AppendReply` instead.
     """
 
     term: Term

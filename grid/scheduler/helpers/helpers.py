@@ -160,7 +160,9 @@ class Helpers:
         self._outgoing = outgoing
         self._nursery = nursery
         self._known: dict[PeerId, tuple[int, int]] = {}
-        """Each helper's number of slots, and the milliseconds between its heartbeats."""
+        """Each helper's number of slots, and the milliseconds between its heartbeats. A slot is the
+        capacity to run one task.
+        """
         self._idle = IdlePeers()
         self._declarations = _Declarations(scheduler, identity, epoch)
         self._speculator = Speculator(

@@ -1,8 +1,9 @@
 """Remembers which peers asked a job's leader for tasks and got none.
 
-The leader *parks* the most recent of these peers: it promises to send them a `Poke` message when
-new tasks arrive, so that they need not poll. It also counts how many peers are looking for tasks,
-in order to share its queue among them and to slow their requests down when there are many.
+The leader is the peer that runs the job's script. It *parks* the most recent of the peers that got
+no tasks: it promises to send them a `Poke` message when new tasks arrive, so that they need not
+poll. It also counts how many peers are looking for tasks, in order to share its queue among them
+and to slow their requests down when there are many.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ tasks that read large blobs. A blob is a stored file or object. The method is de
 - A peer gets any other task in only two cases. In the first, moving the data is faster than waiting
   for a peer that has it. In the second, the peer has already been idle for as long as the move
   would take. The second case ensures that no task waits forever.
-- A task is placed only once. If it returns to the queue because it was lost or late, any peer may
-  run it.
+- This module places a task (chooses a peer for it) only once. If the task returns to the queue
+  because it was lost or late, any peer may run it.
 
 Tasks are grouped in stages, such as the tasks of one `map` call. This module does no I/O, and takes
 the time as an argument.

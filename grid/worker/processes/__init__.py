@@ -9,7 +9,7 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
 - `process.py` represents one process, and `channel.py` exchanges messages with it.
 - `sandbox_spec.py` describes one job's sandbox, and `watch.py` enforces its resource limits.
 - `environment.py` builds and caches Python environments. `installer.py` installs untrusted packages
-  into them, and `tools.py` runs uv for both.
+  into them. Both modules run uv, the package manager, through `tools.py`.
 - `bytecode.py` precompiles the modules that every job imports.
 - `installation.py` detects that peergrid was reinstalled while the daemon was running.
 """

@@ -325,7 +325,7 @@ async def _build(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
             )
             install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
-            # Install OWN_PACKAGES first. This step runs outside the sandbox, and uv starts the
+            # Install `OWN_PACKAGES` first. This step runs outside the sandbox, and uv starts the
             # environment's Python. If the job's packages were already installed, that Python could
             # run their untrusted code.
             if python != python_minor():
