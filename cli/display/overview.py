@@ -5,8 +5,8 @@ machine. In that reply, "peers" lists the grid's machines and "news" lists recen
 functions return styled lines and print nothing.
 
 The overview adapts to the terminal's size. If there are too many machines for one line each, they
-are arranged in columns. If some jobs or machines still don't fit, a last line counts them. It also
-gives the command that lists them all.
+are arranged in columns. If some jobs or machines still don't fit, a last line counts them. That
+line also gives the command that lists them all.
 """
 
 from __future__ import annotations

@@ -96,8 +96,8 @@ def connect(
       `--allow-network`.
 
     Raises `GridError` if no peer runs on this machine, or if no machine is allowed to run the
-    tasks. It is also raised if this process already uses another grid, or has connected with
-    different arguments.
+    tasks. `GridError` is also raised if this process already uses another grid, or has connected
+    with different arguments.
     """
     global _connection
     with current.starting:

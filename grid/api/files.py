@@ -6,7 +6,7 @@ fetches on demand. There are two classes:
 
 - `File` is one of the job's input files. Small inputs are copied to every machine with the script.
   The other inputs are blobs, and are fetched only for the tasks that use them. The job's manifest
-  lists them by name.
+  is the list of these other inputs, by name.
 - `StoredFile` has content but no path of its own. It is the result of `grid.store` or `File.part`,
   or a file in `grid://`, the grid's shared filesystem.
 

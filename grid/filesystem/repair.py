@@ -1,7 +1,8 @@
 """Keeps the right number of copies of every file in `grid://`, and deletes unused contents.
 
-A file's content is a blob, named by its hash. The catalogue is the replicated table that maps paths
-to blobs and lists the peers that hold each blob. The peer that leads the catalogue works in rounds:
+`grid://` is the grid's shared filesystem. A file's content is a blob, named by its hash. The
+catalogue is the replicated table that maps paths to blobs and lists the peers that hold each blob.
+The peer that leads the catalogue works in rounds:
 
 1. It asks every peer for its status. If nothing has changed and no work is due, the round ends
    here.
@@ -62,7 +63,7 @@ several times the number that a full catalogue needs.
 
 async def hold(peers: Peers, peer: PeerId, contents: Sequence[Content]) -> list[BlobId]:
     """Ask a peer to keep copies of `contents`, and return the blobs that it confirms. Raises
-    NoAnswer.
+    `NoAnswer` if the request fails.
     """
     timeout_s = ANSWER_S + sum(1 + content.size * READ_S_PER_BYTE for content in contents)
     held: list[BlobId] = await peers.ask(peer, Hold(tuple(contents)), list[BlobId], timeout_s)

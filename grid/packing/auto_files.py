@@ -53,8 +53,9 @@ word counts only if it contains a dot or a slash.
 """
 TEXT_BYTES_MAX = 1 << 18
 SYSTEMS = ("/dev", "/proc", "/sys")
-"""Folders of the operating system that store no data. If the script writes to one of them, the user
-gets no warning about it.
+"""Folders of the operating system that store no data. If a script writes to a folder by its
+absolute path, the user is normally told that each machine has its own such folder. That note is
+omitted for these folders.
 """
 OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 """Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles

@@ -6,14 +6,15 @@ also answers the user's commands. Start reading at `peer.py`, which does the bui
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
 - `router.py` passes each message from another peer to its handler.
-- `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts, stores and leads
-  jobs, and answers questions about them. `archive/` keeps the jobs that have ended.
+- `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
+  runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
 - `takeover/` finds another machine that can continue a job.
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `policy/` decides whom this peer trusts and what each member may do here.
 - `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older
-  release wrote. A job's data in that folder may be unreadable, but still refer to stored files.
-  `aside_blobs.py` protects those files from deletion.
-- `machine.py` is the peer's interface to the real machine. Simulations can replace it.
+  release wrote. A job's data in that folder may become unreadable. Such data can still refer to
+  stored files. `aside_blobs.py` protects those files from deletion.
+- `machine.py` is the peer's interface to the real machine. Tests that simulate a whole grid in one
+  process can replace it.
 - `embedded.py` is a separate program. It serves `python job.py` without a daemon or a network.
 """

@@ -2,8 +2,8 @@
 
 This module extends `dht.core.codec`, whose rules apply here too. The DHT's codec rejects strings
 that are not valid UTF-8. The grid's messages contain file names, arguments and error messages,
-which may not be valid UTF-8. This codec encodes them with the extensions of `grid.msgpack`. Every
-other value has the same bytes in both codecs.
+which are not always valid UTF-8. This codec encodes them with the extensions of `grid.msgpack`.
+Every other value has the same bytes in both codecs.
 """
 
 from __future__ import annotations

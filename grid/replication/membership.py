@@ -2,9 +2,9 @@
 
 A Raft group is a set of peers that keep copies of one log. Its configuration lists the voters,
 which elect the leader and count towards a majority, and the learners, which only receive the log.
-Each job has such a group (`repair.py`), and so does the catalogue of file names in grid://
-(`grid.filesystem.group`). A leader calls this module regularly, and each time takes at most one of
-these steps:
+Each job has such a group (see `repair.py`). So does the catalogue of file names in `grid://`, the
+grid's shared filesystem (see `grid.filesystem.group`). A leader calls this module regularly, and
+each time takes at most one of these steps:
 
 1. Remove a member that is lost. The caller decides which member is lost. That is because job groups
    and the catalogue's group differ in their timeouts and in how they detect a lost peer.

@@ -101,7 +101,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class Environment:
-    """The disk, clocks and randomness that replicas use. Tests and simulations replace them."""
+    """The disk, clocks and randomness that replicas use. Tests replace them."""
 
     disk: Disk
     rng: random.Random
@@ -112,7 +112,7 @@ class Environment:
     clock: Callable[[], float] = boot_time_s
     """A monotonic clock that keeps running while the machine is suspended."""
     at: FaultHook = no_fault
-    """A hook that is called at each step of a disk write, so that a simulation can crash there."""
+    """A hook that is called at each step of a disk write, so that a test can fake a crash there."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -421,7 +421,7 @@ class ReplicaManager:
         )
 
     async def _await_majority(self, replica: Replica) -> bool:
-        """Return True if a majority stores the new group within FOUND_S, or else abandon it."""
+        """Return True if a majority stores the new group within `FOUND_S`, or else abandon it."""
         begun = replica.raft.commit
 
         def has_majority() -> bool:
@@ -538,7 +538,7 @@ class ReplicaManager:
     # ---- messages ----
 
     async def handle(self, peer: PeerId, message: Message) -> None:
-        """Handle a Raft message (Mail), or a request to remove a replica (Dismissed).
+        """Handle a Raft message (`Mail`), or a request to remove a replica (`Dismissed`).
 
         Raises CodecError or RefusedError.
         """
@@ -574,7 +574,9 @@ class ReplicaManager:
             replica.loop.mail(sender, mail.data)
 
     async def request(self, peer: PeerId, message: Message) -> Message:
-        """Answer an Enlist, Survey or Endorse. Raises PeerError, BadSignature or CodecError."""
+        """Answer an `Enlist`, `Survey` or `Endorse` request. Raises PeerError, BadSignature or
+        CodecError.
+        """
         await self._loaded.wait()
         match message:
             case Enlist():

@@ -14,7 +14,8 @@ reach `grid.resume` again. `grid.api.checkpoints` is the script's side.
   checkpoint is logged.
 - Nothing is deleted before the checkpoint is committed. No blob is deleted while the log is
   provisional. A provisional log continues without a majority of its former replicas. Those replicas
-  may have a rival version of the log. That version may still win and need the blob.
+  may have a rival version of the log. The rival version may later replace this one, and may need
+  the blob.
 - A checkpoint that can't be stored is skipped. The log then keeps growing, but results stay
   correct.
 

@@ -43,7 +43,7 @@ DIGEST_THREADS_BYTES = 1 << 20
 
 
 class Producer:
-    """The stages of one process. It implements `StageOwner`."""
+    """The stages of one process. It implements `tasks.dispatcher.StageOwner`."""
 
     def __init__(
         self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None
@@ -59,7 +59,9 @@ class Producer:
         self._nested = nested
         self._functions: dict[int, Function] = {}
         self._stale: list[int] = []
-        """The functions that were defined before the last checkpoint."""
+        """The functions that were defined before the script last saved its state with
+        `grid.checkpoint`.
+        """
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}

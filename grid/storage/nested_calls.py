@@ -1,9 +1,9 @@
 """Keeps the messages of nested calls in order while their data is downloaded.
 
 A task can itself start tasks, which is called a nested call. Only the job's leader (the peer that
-runs the script) schedules tasks. A task on another peer therefore exchanges frames with the leader,
-and each frame is wrapped in a `Relay` message. A token, which is a number chosen by the task's
-peer, identifies the process that runs the task.
+runs the script) schedules tasks. A task on another peer therefore exchanges frames (the messages of
+`grid.ipc.wire`) with the leader. Each frame is wrapped in a `Relay` message. A token, which is a
+number chosen by the task's peer, identifies the process that runs the task.
 
 A long frame body is not sent in the message. The message names a blob (a file named by its hash),
 which the receiver must download before it can deliver the frame. The code that receives a peer's
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 WAITING_MAX: Final = 1_024
-"""The maximum number of frames of one task that are allowed to queue behind a download. A full
-queue takes at most 64 MiB.
+"""The maximum number of frames of one task that are allowed to queue behind a download. A message
+carries a body of at most 64 KiB, so the bodies in a full queue take at most 64 MiB.
 """
 
 

@@ -95,7 +95,7 @@ class Mesh:
 
         `locate` looks up a peer's addresses when no known address works. `describe` supplies this
         peer's description for each handshake, and `clock` returns the Unix time. `rng` adds jitter
-        to retries. `entropy` generates keys, and only simulations replace `os.urandom`.
+        to retries. `entropy` generates keys, and only tests replace `os.urandom`.
         """
         self.id = membership.identity.id
         self.counters: Counter[str] = Counter()

@@ -89,7 +89,7 @@ class Reception:
                     log.warning("can't accept connections for now: %s", error)
                     await trio.sleep(ACCEPT_PAUSE_S)
                     continue
-                # The peer is shutting down, or a simulation has killed its machine.
+                # The peer is shutting down, or a test has simulated a crash of its machine.
                 except trio.ClosedResourceError:
                     log.warning("no longer listening: the socket was closed")
                     return

@@ -1,8 +1,8 @@
 """Sets up everything that a job needs on one machine, and removes it afterwards.
 
-Every peer (the daemon on a machine) that leads a job or runs its tasks calls `open_workspace`. The
-resulting workspace consists of a folder with the job's code and input files, a Python environment
-with its packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks.
+Every peer (the daemon on a machine) that runs a job's script or its tasks calls `open_workspace`.
+The resulting workspace consists of a folder with the job's code and input files, a Python
+environment with its packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks.
 
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   closing. The job's log and records are stored elsewhere, because they have a different lifetime.
@@ -88,8 +88,9 @@ class Services:
     grid.
     """
     files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
-    """A function that answers a job's grid:// request. Its `Exchange` argument is the folder
-    through which the peer and the job's processes pass large messages.
+    """A function that answers a job's request to `grid://`, the grid's shared file system. Its
+    `Exchange` argument is the folder through which the peer and the job's processes pass large
+    messages.
     """
     refusal: Callable[[JobSpec], Refusal | None] = lambda spec: None
     """A function that returns the reason why this peer refuses a job, or None if it accepts it."""
@@ -102,8 +103,8 @@ class Services:
     allows_network: bool = False
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """A callback that is called when a hard link to a blob (a stored file) is added or removed.
-    Either action changes the file's ctime. Without the callback, the grid:// file system would take
-    that change as a sign of damage (see `Loans`).
+    Either action changes the file's ctime. Without the callback, the `grid://` file system would
+    take that change as a sign of damage (see `Loans`).
     """
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
@@ -219,10 +220,10 @@ async def open_workspace(
         loans = data.loans = (
             None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
         )
-        # The sandbox hides places for private data, such as the user's home folder. A folder that
-        # is or contains such a place is visible only if the machine's owner has shared it. The
-        # caller may import modules from such a folder. The workers then use the copies in the job's
-        # code archive, as they do on other machines.
+        # The sandbox hides places for private data, such as the user's home folder. It also hides
+        # any folder that contains such a place, unless the machine's owner has shared that folder.
+        # The caller may import modules from a hidden folder. The workers then use the copies in the
+        # job's code archive, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         code = folder / "code"
@@ -313,8 +314,8 @@ async def open_workspace(
 async def _give_up(error: Exception) -> None:
     """Raise `error` to close the workspace.
 
-    A short delay comes first. It lets the job's leader receive the reports of why the tasks were
-    killed.
+    A short delay comes first. It lets the peer that runs the job's script receive the reports of
+    why the tasks were killed.
     """
     await trio.sleep(HEARTBEAT_S)
     raise error

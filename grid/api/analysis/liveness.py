@@ -171,8 +171,9 @@ def _locals_of(frame: types.FrameType) -> dict[str, Any]:
     """
     found = frame.f_locals
     copy = dict(found)
-    # A higher reference count means that the script holds the dictionary through `locals()`, in
-    # which case the dictionary must stay intact.
+    # The frame, `found` and the argument of `getrefcount` make three references. A higher count
+    # means that the script holds the dictionary through `locals()`, in which case the dictionary
+    # must stay intact.
     if type(found) is dict and sys.getrefcount(found) <= 3:
         found.clear()
     return copy
@@ -194,7 +195,7 @@ class _Scope:
         self.reads: list[tuple[str, str, Position]] = []
         """The name, the way of reading and the position of each read."""
         self._ways: dict[ast.AST, str] = {}
-        """The way in which each expression is read. Ordinary VALUE reads are left out."""
+        """The way in which each expression is read. Ordinary `VALUE` reads are left out."""
         self.loops: list[tuple[tuple[Position, Position], tuple[Position, Position]]] = []
         """The start and end of each loop, and the start and end of its iterable. The iterable is
         evaluated only once, so its reads do not repeat.
@@ -282,7 +283,7 @@ class _Scope:
     def read_after(self, place: Position) -> Iterator[tuple[str, str]]:
         """Yield each read that may follow the call that ends at `place`.
 
-        A read is a pair of the name and the way in which it is read, such as VALUE or LENGTH.
+        A read is a pair of the name and the way in which it is read, such as `VALUE` or `LENGTH`.
         """
         loops = [(whole, once) for whole, once in self.loops if whole[0] < place <= whole[1]]
         for name, way, at in self.reads:

@@ -68,8 +68,8 @@ class PortablePath:
 
 
 def portable(value: Any) -> Any:
-    """Return a PortablePath if `value` is a string that names a path in the script's folder or the
-    working folder. Return any other value unchanged.
+    """Return a `PortablePath` if `value` is a string that names a path in the script's folder or
+    the working folder. Return any other value unchanged.
     """
     if type(value) is str:
         for folder, mark in _roots:
@@ -81,8 +81,8 @@ def portable(value: Any) -> Any:
 
 
 def portable_file(path: Any) -> Any:
-    """Return a PortablePath for the path of a source file, or the path unchanged if no placeholder
-    applies.
+    """Return a `PortablePath` for the path of a source file, or the path unchanged if no
+    placeholder applies.
 
     Unlike `portable`, this also covers files below an entry of `sys.path`, such as the standard
     library and installed packages. It has no effect before `set_folders` has recorded a folder.

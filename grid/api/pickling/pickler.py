@@ -142,8 +142,9 @@ def _reduce_path(path: Any) -> Any:
 class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """A deterministic variant of cloudpickle's pickler.
 
-    If `table` is a `ClassTable`, each class that is pickled by value goes into the table, and the
-    pickle holds only its key. If `table` is None, such classes are written into the pickle itself.
+    A `ClassTable` lets many pickles share one copy of a class (see `class_table.py`). If `table` is
+    such a table, each class that is pickled by value goes into the table, and the pickle holds only
+    its key. If `table` is None, such classes are written into the pickle itself.
     """
 
     dispatch_table = ChainMap(
@@ -169,7 +170,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """True if the pickler has met an exception object."""
         self.part = main_module.CALLED
         """The part of the script's `__main__` that is being pickled: a called function with its
-        globals (CALLED), all functions without their globals (DEFINITIONS), or data (DATA).
+        globals (`CALLED`), all functions without their globals (`DEFINITIONS`), or data (`DATA`).
         """
         self._globals: main_module.Globals | None = None
         self.by_value: list[Any] = []

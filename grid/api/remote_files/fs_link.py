@@ -1,10 +1,11 @@
 """Sends requests about `grid://`, the grid's shared filesystem, to the peer on this machine.
 
-The peer is the grid's daemon, and `fs.py` builds the requests. There are two routes:
+The peer is the grid's daemon. `fs.py` builds the requests, and this module sends them by one of two
+routes:
 
 - If the peer runs the script or task, that process already has a socket to the peer and uses it.
 - Any other process, such as a command or a plain `python job.py`, connects to the peer's control
-  socket. That is allowed because the process runs with the user's own rights.
+  socket. That socket serves only processes of the user who runs the peer.
 
 File contents are not sent over either socket. They are passed as files in a folder that both
 processes can access.

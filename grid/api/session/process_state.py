@@ -78,9 +78,9 @@ def identify(data: bytes, states: States) -> bytes:
     b"", which tells the grid's daemon to hash `data` itself.
 
     The states include the script's globals, which may hold values that differ between runs, such as
-    a start time. If the function doesn't use a global, the hash therefore includes that global's
-    code but not its data. A function that looks up names at run time could use any global, so its
-    hash covers all of them in full.
+    a start time. The hash therefore covers the code of the script's functions and classes, but
+    leaves out the data in globals that the function doesn't use. A function that looks up names at
+    run time could use any global, so its hash covers all of them in full.
     """
     if not states:
         return b""

@@ -15,9 +15,10 @@ means to end it and begin the next. One or more segments are sent in one message
   bytes were read. This report is called credit, and lets the peer send that many bytes more.
 
 A stage has two main locks. `_lock` guards sending. A map's items are pickled under this lock, and
-pickling runs the user's code. That code may make calls or block. `_lock` is therefore reentrant,
-and the thread that reads the peer's messages never takes the `_lock` of a map. `changed` guards the
-received results and is held only briefly. A thread that needs both locks takes `_lock` first.
+pickling runs the user's code. That code may make calls of its own, so `_lock` is reentrant. The
+code may also block, so the thread that reads the peer's messages never takes the `_lock` of a map.
+`changed` guards the received results and is held only briefly. A thread that needs both locks takes
+`_lock` first.
 """
 
 from __future__ import annotations

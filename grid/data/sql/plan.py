@@ -193,7 +193,8 @@ class Node:
             return False
         # If a join collects its first (left) input, every task has all left rows but only some
         # right rows. Some join types emit left rows on their own, for example those without a
-        # match. Several tasks could emit the same such row, so these types are not separable.
+        # match. Several tasks could then emit the same left row, so these join types are not
+        # separable.
         if self.kind in JOINS and self.collects:
             return self.join_type in (INNER, RIGHT, RIGHT_SEMI, RIGHT_ANTI, RIGHT_MARK)
         return not self.collects and {node.partitions for node in self.inputs} == {self.partitions}

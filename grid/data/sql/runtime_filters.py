@@ -73,8 +73,8 @@ class _Keys(NamedTuple):
 def added(stages: list[Stage]) -> list[Stage]:
     """Return the stages with runtime filters added.
 
-    A join gets a filter only if a condition restricts its small side. Without a condition, that
-    side is unlikely to have few keys.
+    A join gets a filter only if a condition, such as a WHERE clause, restricts its small side.
+    Without a condition, that side is unlikely to have few keys.
     """
     placer = _Placer(stages)
     # Start with the last stage. A filter shrinks the side that it is applied to. That can make a

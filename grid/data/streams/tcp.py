@@ -21,8 +21,8 @@ from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 
 CONNECT_S: Final = 10.0
 RECONNECTS_MAX: Final = 150
-"""The number of attempts to reconnect. The attempts are `WAIT_S` apart, which gives a server five
-minutes to restart.
+"""The number of attempts to reconnect. The attempts are `WAIT_S` (two seconds) apart, which gives a
+server five minutes to restart.
 """
 
 

@@ -192,8 +192,8 @@ class Checkpointed(Event, tag=20, frozen=True):
     """The script has saved its `state`, so a replay can start here and skip the earlier stages."""
 
     loop: int
-    """The number of the loop that saved the state. Each call of `grid.resume` in the script begins
-    a new loop.
+    """The number of the loop that saved the state. A script calls `grid.resume` before each loop
+    that saves its state, and these calls are numbered from 0.
     """
     stages: tuple[tuple[int, int], ...]
     """The ranges of the stages that are kept. If a task of a kept stage has created further stages,
@@ -207,7 +207,7 @@ class Checkpointed(Event, tag=20, frozen=True):
 
 
 class FilesAnswered(Event, tag=26, frozen=True):
-    """The script listed or changed `paths` in the grid:// file system, and got `answer`.
+    """The script listed or changed `paths` in the shared file system `grid://`, and got `answer`.
 
     The answer is logged so that a replay gets the same one.
     """

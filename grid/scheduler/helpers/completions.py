@@ -109,10 +109,11 @@ class Completions:
         signer, completion = open_signed(signed, COMPLETION_DOMAIN, Completion)
         if signer != peer or completion.job != self._scheduler.job:
             raise RefusedError("the batch was not signed by its sender, or belongs to another job")
-        # A new leader also submits the results that it computed while it was still a helper. Epochs
-        # restart when a peer continues the job without a majority (on a new branch of the log).
-        # Those results may thus name a higher epoch than the current one. The leader's own batches
-        # therefore skip the epoch check.
+        # A new leader also submits the results that it computed while it was still a helper. An
+        # epoch is the number of a leader's term. The numbers restart when a peer continues the job
+        # without a majority of the peers that hold the job's log. The submitted results may thus
+        # name a higher epoch than the current one. The leader's own batches therefore skip the
+        # epoch check.
         mine = peer == self._scheduler.me
         if completion.epoch > self._epoch and not mine:
             raise FencedError(
@@ -271,7 +272,8 @@ class Completions:
         """Fetch the large results of a batch.
 
         If a result can't be fetched, the batch is still acknowledged. The helper then stops listing
-        those tasks in its heartbeats, so the leader queues them again.
+        those tasks in its heartbeats. The leader queues an unfinished task again if no peer lists
+        it.
         """
         async with batch.session.fetches:
             for coming in results:

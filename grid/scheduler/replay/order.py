@@ -11,9 +11,9 @@ position in the order of delivery (`grid.replication.state.job_state`).
 - A result without a turn is new. It waits until every recorded turn has been delivered or struck
   off.
 - The turns of tasks that the script cancels are struck off.
-- If the script makes different calls than before, some turns never arrive. The `Replayer` calls
-  `give_up` when results are waiting but nothing is running or making progress. From then on,
-  results are delivered without waiting.
+- If the script makes different calls than before, some turns never arrive. `replayer.py`, which
+  manages the restarted run, calls `give_up` when results are waiting but nothing is running or
+  making progress. From then on, results are delivered without waiting.
 
 For example, if turn 1 arrives before turn 0, the first call of `offer` returns nothing, and the
 second returns both results. This module does no I/O and reads no clock.

@@ -1,9 +1,9 @@
 """Tracks which peers hold which tasks of a job, so that the job's leader can find lost tasks.
 
-Each peer that helps with a job sends the leader regular heartbeats, which list all tasks that the
-peer holds. We say that the peer *claims* these tasks. Because each list is complete, peers can pass
-tasks to each other without asking the leader. Tasks are numbered within their *stage*, such as one
-`map` call.
+The leader is the peer that runs the job's script. Each peer that helps with a job sends the leader
+regular heartbeats, which list all tasks that the peer holds. We say that the peer *claims* these
+tasks. Peers can pass tasks to each other without asking the leader, because their next heartbeats
+show where those tasks are. Tasks are numbered within their *stage*, such as one `map` call.
 
 - Once per heartbeat, the leader looks for unclaimed tasks. This search is called a *sweep*. A task
   is queued again if it was unclaimed in `CLAIM_MISSED_MAX` consecutive sweeps. A single miss might

@@ -1,7 +1,8 @@
 """A peer's store of blobs, and the code that transfers blobs between peers.
 
 A blob is an immutable file that is named by the BLAKE3 hash of its content. Blobs hold a job's
-code, inputs and results, and the contents of the files in `grid://`. Start with `store.py`.
+code, inputs and results, and the contents of the files in `grid://`, the grid's shared filesystem.
+Start with `store.py`.
 
 The local store:
 

@@ -1,9 +1,9 @@
 """Compiles the modules that every job imports, so that sandboxed processes start quickly.
 
 uv installs packages and interpreters without bytecode. A sandbox sees them read-only, and can't
-cache what it compiles. Every process of every job would take a second to start. The daemon
-therefore compiles the modules in the background when it starts its first sandbox. It compiles only
-its own installation, never a job's files.
+cache what it compiles. Without bytecode, every process of every job would take a second to start.
+The daemon therefore compiles the modules in the background when it starts its first sandbox. It
+compiles only its own installation, never a job's files.
 """
 
 from __future__ import annotations

@@ -71,8 +71,9 @@ class ChildChannel:
         self._out_waiting = trio.Event()
         self._cell = cell
         self._stages: dict[int, int] = {}
-        """Maps the number of each unfinished bundle to its stage (the `map` or function). A bundle
-        is a batch of tasks that was sent to the child.
+        """Maps the number of each unfinished bundle to its stage. A bundle is a batch of tasks that
+        was sent to the child. A stage is the set of tasks of one `map`, or the submitted calls of
+        one function.
         """
         self._finished = (-1, -1)
         """The (number, stage) of the last finished bundle, whose output may still be in the

@@ -1,9 +1,10 @@
 """Checks the grants that this machine receives, and stores the functions and arguments in them.
 
 A grant is a signed list of tasks that another peer hands to this one (see `grants.py`). It comes
-with two kinds of data. A declaration, signed by the job's leader, names the function and options of
-a stage (one `map`, for example). A segment holds the pickled arguments of consecutive tasks.
-`RemoteScheduler` passes each grant to `GrantIntake.accept` before it queues the tasks.
+with two kinds of data. A declaration, signed by the job's leader (the peer that runs the script),
+names the function and options of a stage (one `map`, for example). A segment holds the pickled
+arguments of consecutive tasks. `RemoteScheduler` passes each grant to `GrantIntake.accept` before
+it queues the tasks.
 
 - Functions and segments must match the hashes that were signed.
 - A grant from a peer other than the leader must come with a chain of grants that leads back to one
@@ -76,7 +77,9 @@ class GrantIntake:
         """
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
-        """The hash that identifies each stage's function, which stays the same across epochs."""
+        """The hash that identifies each stage's function. A new leader that declares the same
+        function gives the same hash, so these hashes are kept when the epoch changes.
+        """
         self.chains = HeldChains()
         self.leaders: deque[Leadership] = deque([(leader, epoch)], LEADERS_MAX)
         self._job = job
@@ -251,7 +254,8 @@ class GrantIntake:
             ]:
                 running[0].end("dropped")
                 await running[0].child.exited.wait()
-                # Let the supervisor handle the worker's last messages and then remove the worker.
+                # Let `grid.worker.supervisor` handle the worker's last messages and then remove the
+                # worker.
                 await trio.lowlevel.checkpoint()
             self._runner.store.forget(stage, lo, hi)
             return

@@ -2,8 +2,8 @@
 
 The data of such a table is turned into Parquet files before the query is planned. A view's text, a
 database's rows and a lake table's files can change at any time, but a script that is restarted
-after a failure must see the same data again. These sources are therefore always read by tasks,
-because a task's result is recorded.
+after a failure must see the same data again. These sources are therefore always read by tasks. A
+task's result is recorded, and the restarted script gets that recorded result.
 
 - `gather.py` collects all tables of a query. Start with this file.
 - `places.py` parses the path or URL of a table.

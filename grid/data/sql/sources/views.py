@@ -1,7 +1,7 @@
 """Stores and looks up views, which are the named queries that the command `grid view` defines.
 
-Each view is a JSON file in `grid://views/`. A machine that belongs to no grid keeps these files in
-its peergrid home folder instead.
+Each view is a JSON file in the folder `grid://views/` of the grid's shared filesystem. A machine
+that belongs to no grid keeps these files in its peergrid home folder instead.
 
 A view's query can use only the tables that were given in its definition, and other views. Those
 other views are looked up each time the view is used.
