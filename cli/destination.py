@@ -111,7 +111,7 @@ class Destination:
         """
         if not os.path.isdir(folder := os.path.dirname(path)):
             os.makedirs(folder, exist_ok=True)
-        # Creating or replacing a link, or creating one of STARTUP_MARKS, invalidates the cached
+        # Creating or replacing a link, or creating one of `STARTUP_MARKS`, invalidates the cached
         # checks of folders.
         outdates_cache = (
             stat.S_ISLNK(mode)

@@ -235,8 +235,8 @@ def _run_on_grid(
                 ),
                 output,
             )
-        # If the status is FAILED, the script has already printed its own error, so only other kinds
-        # of failure need a report.
+        # If the status is `FAILED`, the script has already printed its own error, so only other
+        # kinds of failure need a report.
         elif status != FAILED:
             report_end(follower.client, follower.job, outcome)
     except Detached:

@@ -28,8 +28,8 @@ CLAIM_DOMAIN = "grid/claim/1"
 INVITE_USE_DOMAIN = "grid/invite-use/1"
 NAME_CHARS_MAX = 64
 KEYS_MAX = 4_096
-"""The maximum number of entries in each list of a revocation. It keeps a revocation below 400
-KB.
+"""The maximum number of entries in each list of a revocation. An entry takes about 35 bytes in
+`keys` and 60 bytes in `kept`, so a revocation stays below 400 KB.
 """
 
 

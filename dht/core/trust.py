@@ -33,7 +33,8 @@ prefixes.
 FORMER_MAX = 256
 """The maximum number of chains that are kept for revoked or expired keys. Such a key may have
 signed the certificate of a member that is still valid. The key's chain is needed to verify that
-certificate, so these chains are kept in a separate cache.
+certificate. These chains are kept in a separate cache, because their keys must not count as
+members.
 """
 
 

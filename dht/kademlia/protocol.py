@@ -60,8 +60,9 @@ K = 20
 MISSES_MAX = 3
 """The number of consecutive misses after which a contact is removed.
 
-Two would be too few: with 10% packet loss, a live contact would be removed about once in ten
-thousand pings.
+Two would be too few. With 10% packet loss, 19% of round trips fail. A request is sent up to three
+times, so 0.7% of requests are missed. A live contact would then miss two in a row, and be removed,
+about once in 20,000 pings.
 """
 INTRODUCTIONS_MAX = 2
 """A peer may have forgotten our certificates. One call resends them at most this many times."""

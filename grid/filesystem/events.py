@@ -1,8 +1,9 @@
 """The operations that are stored in the Raft log of the `grid://` file system's catalogue.
 
-The catalogue is the replicated table that maps each path to a file's content. `catalogue.py`
-applies these operations to that table. A file's content is stored as a blob, which is a sequence of
-bytes named by its hash. Paths are relative and use "/" as the separator, and "" is the root.
+`grid://` is the file system that the grid's machines share. Its catalogue is the replicated table
+that maps each path to a file's content. `catalogue.py` applies these operations to that table. A
+file's content is stored as a blob, which is a sequence of bytes named by its hash. Paths are
+relative and use "/" as the separator, and "" is the root.
 """
 
 from __future__ import annotations

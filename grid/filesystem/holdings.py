@@ -1,4 +1,4 @@
-"""Keeps this peer's copies of the contents of `grid://` files.
+"""Keeps this peer's copies of the files in `grid://`, the file system that all machines share.
 
 Each file's content is stored as a blob, which is a file named by its hash. Writers and the file
 system's leader ask peers to hold copies of blobs. The leader later tells the peers to release
@@ -7,13 +7,13 @@ system's leader ask peers to hold copies of blobs. The leader later tells the pe
 - The blob is in the peer's blob store, where it is pinned to protect it from eviction.
 - A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is
   the durable record that the peer holds the copy. If the store deletes a damaged file, the link
-  also preserves the file's undamaged parts.
+  keeps the file on the disk. A repair can then use the file's undamaged parts.
 - For a blob of several chunks, `sums/` has the hash of each chunk. These hashes show which chunks
   are undamaged.
 
 A copy is confirmed only after it is on the disk, and only if it fits into the quota. Each request
-to hold a copy also starts a *lease* of LEASE_S, during which the copy is never released. The leader
-could otherwise delete the blob as garbage before the writer has given it a path.
+to hold a copy also starts a *lease* of `LEASE_S`, during which the copy is never released. The
+leader could otherwise delete the blob as garbage before the writer has given it a path.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ Communication:
 - `control_client.py` defines the requests that commands send to the peer, and sends them.
 - `release.py` handles a command and a running peer that have different versions.
 - `frames.py` splits a byte stream into messages, and `channel.py` sends them over a socket.
-- `file_requests.py` defines the requests to the grid:// file system.
+- `file_requests.py` defines the requests to `grid://`, the file system that the grid's machines
+  share.
 - `shared_memory.py` passes large arguments without sending them through the socket.
 
 Formats:

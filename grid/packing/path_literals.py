@@ -228,7 +228,7 @@ class _Reader:
             case ast.AugAssign(target=target):
                 self._bind_target(target, [None])
             case ast.For(target=target, iter=many) | ast.comprehension(target=target, iter=many):
-                # A Starred node is used here to mean "any element of `many`".
+                # A `Starred` node is used here to mean "any element of `many`".
                 self._bind_target(target, [ast.Starred(many)])
             case ast.arg(arg=name):
                 self._bound.setdefault(name, []).append(None)

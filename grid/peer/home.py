@@ -210,7 +210,7 @@ class Home:
         return home
 
     def read_format(self) -> int:
-        """Return the home's format. Raises ConfigError if it is unreadable or newer than FORMAT."""
+        """Return the home's format. Raises ConfigError if it is unreadable or above `FORMAT`."""
         hint = (
             "restore that file, or recreate it with the format number of the release that last "
             f"used this home (the installed release uses format {FORMAT})"

@@ -153,8 +153,8 @@ class Peer:
         """Prepare a peer in `home`, whose lock the caller must hold.
 
         `report` is called with each event that the user should see. An event is a dictionary. Its
-        key "event" has the value "ready", "invite" or "news". Simulations pass their own `network`
-        and `machine`.
+        key "event" has the value "ready", "invite" or "news". Tests that run many peers in one
+        process pass a simulated `network` and `machine`.
         """
         self.identity = identity_of(home)
         self.board = JobBoard()
@@ -368,9 +368,10 @@ class Peer:
         jobs.load()
         disk = shutil.disk_usage(home.jobs)
         self.retention = Retention(jobs.archived, jobs.is_open, store, disk.total, disk.free)
-        # The store's quota is STORE_SHARE of the disk's free space. The blobs of ended jobs count
-        # against the quota. But they were already on the disk when the free space was measured. We
-        # therefore add STORE_SHARE of their size to the quota.
+        # The store's quota is `STORE_SHARE` of the disk's free space. The blobs of ended jobs count
+        # against the quota. But they were already on the disk when the free space was measured, so
+        # they have also made the quota smaller. To avoid counting them twice, we add `STORE_SHARE`
+        # of their size to the quota.
         store.extend_quota(int(STORE_SHARE * self.retention.blob_bytes))
 
         def check(chain: Chain) -> Certificate:

@@ -111,7 +111,8 @@ largest integer.
 """
 STAGES_MAX: Final = 1_000_000
 """The maximum number of stages of a job between two checkpoints, including those that tasks create.
-Each takes about 1 KiB of the leader's memory.
+Each stage takes about 1 KiB of the leader's memory. A checkpoint is a saved state from which the
+script can resume.
 """
 LOOPS_MAX: Final = 256
 """Checkpoints are saved for at most this many loops of one script. A loop is a call of
@@ -191,7 +192,8 @@ FREE_BYTES_MIN: Final = 32 << 20
 that writes more output is ended.
 
 The reserve covers two needs. Up to 8 MiB of a job's events may be buffered in memory, and they are
-written twice: to the job's log and to its output file. Compacting the log copies another 12 MiB.
+written twice: to the job's log and to its output file. Compacting the log copies another 12 MiB,
+which makes 28 MiB in all.
 """
 PRINT_BYTES_MAX: Final = 4 << 20
 """A leader keeps this much of the text that tasks print. The oldest text is dropped first."""

@@ -9,7 +9,8 @@ Blobs that belong to a job:
 - `stored_blobs.py` counts references, so that `grid.discard` frees only unused blobs.
 - `loans.py` makes blobs readable inside a job's sandbox.
 - `copies.py` keeps copies of a job's blobs on other peers, as `copy_plan.py` decides.
-- `needed.py` encodes the set of blobs that a job still needs after a checkpoint.
+- `needed.py` encodes the set of blobs that a job still needs after a checkpoint, which is a saved
+  state from which its script can resume.
 
 Other data of a job:
 

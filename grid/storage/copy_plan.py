@@ -77,8 +77,8 @@ ASKED_BYTES_PER_PEER_MAX: Final = 64 << 20
 requests can be asked for one blob that exceeds the limit.
 """
 COPY_TIMEOUT_S: Final = 15.0
-"""The fixed part of a copy request's timeout. The full timeout is COPY_TIMEOUT_S + size / rate,
-where size is the total of the peer's unanswered requests.
+"""The fixed part of a copy request's timeout. The full timeout is `COPY_TIMEOUT_S + size / rate`,
+where `size` is the total of the peer's unanswered requests.
 """
 COPY_TIMEOUT_BYTES_PER_S: Final = 1e6
 """The rate for computing a copy request's timeout. If a quarter of the measured copy speed is
@@ -91,7 +91,7 @@ PEER_PAUSE_S: Final = 0.5
 each consecutive refusal.
 """
 PEER_PAUSE_S_MAX: Final = 60.0
-"""The upper limit for the doubling of PEER_PAUSE_S."""
+"""The upper limit for the doubling of `PEER_PAUSE_S`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +223,7 @@ class CopyPlan:
         self._unblock()
 
     def others(self, name: bytes) -> Iterator[PeerId]:
-        """Return up to HOLDERS_MAX connected peers. The order depends on the blob's name, which
+        """Return up to `HOLDERS_MAX` connected peers. The order depends on the blob's name, which
         spreads the load.
         """
         return islice(_rotated(tuple(self._peers), name), HOLDERS_MAX)
@@ -373,7 +373,7 @@ class CopyPlan:
                 if len(self._asked) >= ASKS_MAX:
                     break
                 self._request_copies(name, asks, now_s)
-        # The scan examines only SCAN_MAX blobs of each kind, and some may have turned out to be
+        # The scan examines only `SCAN_MAX` blobs of each kind, and some may have turned out to be
         # blocked (no peer can be asked for them). If other blobs are still queued behind those, the
         # caller should plan again at once.
         self._scan_incomplete = len(self._blocked) > blocked and any(self._queues)
@@ -393,7 +393,7 @@ class CopyPlan:
 
     @property
     def bytes_per_s(self) -> float:
-        """The measured copy speed, limited to COPY_BYTES_PER_S."""
+        """The measured copy speed, limited to `COPY_BYTES_PER_S`."""
         return min(self._bytes_per_s, COPY_BYTES_PER_S)
 
     @property

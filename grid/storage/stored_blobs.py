@@ -30,8 +30,9 @@ task beyond the limit gets no such record. A peer that takes over the job theref
 task's data as lost, and runs the task again.
 """
 FREED_MAX: Final = 1 << 14
-"""The number of freed blobs that are remembered. A task can ask for a freed blob only if the task
-started before the blob was freed. Blobs that were freed long ago can therefore be forgotten.
+"""The number of freed blobs that are remembered. A correct script discards a blob only after its
+last use. A freed blob is then requested only by a duplicate run of a task, which started before the
+blob was freed. Blobs that were freed long ago can therefore be forgotten.
 """
 
 

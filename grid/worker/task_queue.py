@@ -28,7 +28,7 @@ and this limit keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
 """The least duration assumed for a task. If no stage has an estimate, all tasks get this duration.
-Half of the queued run time then equals half of the tasks.
+Stealing a share of the queued run time then takes the same share of the tasks.
 """
 
 

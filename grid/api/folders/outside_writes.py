@@ -88,8 +88,9 @@ class Outside:
                 self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
 
     def hold(self, path: str) -> bool:
-        """Mark the file at an absolute path as belonging to the running task. Other workers then
-        don't send the file with their results.
+        """Mark the file at an absolute path as belonging to the running task. The workers of a
+        sandbox share its private folders, and each normally sends every file that changed while its
+        task ran. They leave out a file that another task has marked.
 
         Return True if the file was marked. That happens only in a worker, and only for a path in a
         private folder.

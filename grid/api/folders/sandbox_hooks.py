@@ -1,10 +1,10 @@
 """Warns when the sandbox keeps a job from opening a file or resolving a host name.
 
 If the job doesn't catch the error, `sandbox_messages.note` adds an explanation to it. This module
-handles the errors that the job does catch. It patches the functions that open files and resolve
-host names. For example, `configparser` skips a file that it can't open, and a scraper skips a page
-that it can't fetch. The job would then succeed, but its result would differ from a run on the
-user's machine. Nothing would say why.
+handles the errors that the job does catch. For example, `configparser` skips a file that it can't
+open, and a scraper skips a page that it can't fetch. The job would then succeed, but its result
+would differ from a run on the user's machine. Nothing would say why. To notice such errors, this
+module patches the functions that open files and resolve host names.
 
 Libraries also probe for files and hosts on their own, which should not cause warnings. A path is
 therefore reported only if the job's own code opens it or has passed it to a library. A host name is

@@ -1,6 +1,8 @@
 """Saves a job's files in a checkpoint, and restores them when the script resumes from it.
 
-`grid.api.checkpoints` uses this module in the script's process, during a `grid.resume` loop. It
+A script with a long loop calls `grid.resume` before the loop, and saves its state after each
+iteration. The saved state is a checkpoint, from which the script continues if it is restarted.
+`grid.api.checkpoints` uses this module in the script's process, during such a loop. This module
 covers the files that the script and its tasks have written, both in the job's folder and in the
 sandboxes' /tmp and home. The rules are:
 
@@ -8,8 +10,9 @@ sandboxes' /tmp and home. The rules are:
   chunks have to be replicated again.
 - Files are restored in place. A text file that the script opened before the loop therefore stays
   usable through the same descriptor.
-- Any other file that is open for writing prevents a checkpoint. Writers such as gzip, Parquet and
-  SQLite keep state in memory, which can't be saved.
+- A file that is open for writing prevents a checkpoint, unless it is a text file that was opened
+  before the loop or for appending. Writers such as gzip, Parquet and SQLite keep state in memory,
+  which can't be saved.
 """
 
 from __future__ import annotations

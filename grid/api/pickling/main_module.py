@@ -58,9 +58,9 @@ CALLED, DEFINITIONS, DATA = (
 )
 """The three parts of `__main__` that a pickler can be writing:
 
-- CALLED is a task's function, with the globals that it uses.
-- DEFINITIONS is all of the script's functions and classes, without their globals.
-- DATA is a global variable, whose pickle refers to functions and classes by name only.
+- `CALLED` is a task's function, with the globals that it uses.
+- `DEFINITIONS` is all of the script's functions and classes, without their globals.
+- `DATA` is a global variable, whose pickle refers to functions and classes by name only.
 """
 
 

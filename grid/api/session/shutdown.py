@@ -1,5 +1,7 @@
 """Finishes the script's calls and closes its session when the process exits.
 
+The session is the object through which the process makes calls on the grid.
+
 After a script's last line, Python waits for its other threads, runs its exit handlers, and flushes
 its streams. The threads and handlers may still use the grid. Exit handlers run in reverse order of
 registration. `import grid` registers its handler before the script does, so the grid's handler runs

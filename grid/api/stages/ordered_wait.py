@@ -7,7 +7,7 @@ same calls as before, or the recorded results won't match.
 The standard functions would break that. They return finished futures in the order of their memory
 addresses, and `wait` returns as many futures as happen to be done. `install` therefore replaces
 them in the script's process. Our `as_completed` yields futures strictly in the order of completion.
-Our `wait` with FIRST_COMPLETED returns only the future that completed first.
+Our `wait` with `FIRST_COMPLETED` returns only the future that completed first.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def wait(
     timeout: float | None = None,
     return_when: str = concurrent.futures.ALL_COMPLETED,
 ) -> Any:
-    """Wait like `concurrent.futures.wait`, but return only one future for FIRST_COMPLETED.
+    """Wait like `concurrent.futures.wait`, but return only one future for `FIRST_COMPLETED`.
 
     The standard behaviour applies if any future is not the grid's, or if there are more than
     `WINDOW_MAX`.

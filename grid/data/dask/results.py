@@ -29,9 +29,9 @@ class Results(dict[Any, Any]):
     """
 
     def __init__(self) -> None:
-        # `_keys` maps the `id` of each Ref to the number of keys that share the Ref. A key that is
-        # an alias of another key shares that key's Ref. An unrelated result with equal content has
-        # its own Ref, and is counted separately.
+        # `_keys` maps the `id` of each `Ref` to the number of keys that share the `Ref`. A key that
+        # is an alias of another key shares that key's `Ref`. An unrelated result with equal content
+        # has its own `Ref`, and is counted separately.
         self._keys: Counter[int] = Counter()
         self._loaded: list[grid.Ref[Any]] = []
         self._free: list[grid.Ref[Any]] = []

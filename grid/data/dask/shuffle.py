@@ -38,8 +38,8 @@ class Written(list[tuple[int, str, int]]):
     reader that has a share in the blob, the blob's name, and the blob's size.
 
     A reader receives every writer's list as an argument, but needs only one blob from each list.
-    The entries are therefore plain tuples. If they were `grid.Ref`s, all blobs would be fetched for
-    every reader.
+    The grid fetches the blob of every `grid.Ref` in a task's arguments before the task starts. To
+    avoid fetching all blobs for every reader, the entries are plain tuples.
     """
 
 

@@ -128,7 +128,7 @@ class Cutter:
         if not node.collects or node.inputs[-1].partitions == 1:
             return node
         node = replace(node, inputs=(self._stored(node.inputs[0]), *node.inputs[1:]))
-        # Merge many sorted partitions in several levels, with at most MERGED_MAX for each task.
+        # Merge many sorted partitions in several levels, with at most `MERGED_MAX` for each task.
         while node.kind == Kind.MERGE and (runs := node.inputs[0]).partitions > MERGED_MAX:
             shares = _shares(runs, math.ceil(runs.partitions / MERGED_MAX))
             merges = tuple(replace(node, inputs=(share,)) for share in shares)
@@ -151,7 +151,8 @@ class Cutter:
         """
         left, right = join.inputs
         keys = every(join.settings, plan.JOIN_KEYS)
-        # Unmatched rows of the large side have no effect, so drop them before the shuffle.
+        # Of these joins, only a FULL join emits the unmatched rows of the large side. For the
+        # others, drop those rows before the shuffle.
         if join.join_type != plan.FULL:
             semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys)
             semi += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)

@@ -26,7 +26,7 @@ class _Finder:
             if hasattr(finder, "find_spec")
         ]
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in later)), None)
-        # A SourceFileLoader belongs to one module, so it is safe to patch. Other kinds of loader
+        # A `SourceFileLoader` belongs to one module, so it is safe to patch. Other kinds of loader
         # may be shared by many modules.
         if spec is not None and isinstance(spec.loader, SourceFileLoader):
             loader = spec.loader

@@ -2,8 +2,8 @@
 
 The command line sends these requests over a local socket to the peer, which is the grid's daemon on
 this machine. The handlers return plain data in the shapes that the commands print with `--json`.
-The commands can be run on any member of the grid. `JobQueries` forwards each question to a peer
-that leads or stores the job.
+The commands can be run on any member of the grid. `JobQueries` forwards each question to the job's
+leader (the peer that runs its script), or to a peer that stores the job.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ if TYPE_CHECKING:
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
 """The maximum number of parts in which another peer may send a job's list of output files. The list
-takes up to 4 MiB in its stored form, and up to 24 MiB as JSON.
+takes up to 4 MiB in its stored form, and up to 24 MiB as JSON. A part holds about 512 KiB of JSON,
+so 48 parts would be enough.
 """
 HOLDERS_ASKED_MAX: Final = 16
 """The largest number of peers that are asked for one of a job's output files."""

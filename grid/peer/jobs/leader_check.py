@@ -11,8 +11,8 @@ forwards the claim. The voters that this peer knew before the claim serve as *wi
 
 - If more than half of them have signed the claim, it is accepted at once.
 - Otherwise this peer consults its own replica, and asks the voters that have not signed. A voter
-  *objects* if its group has had a leader without interruption, and that leader is not the claimant.
-  A voter that doesn't answer is presumed dead.
+  *objects* if its replica has had a leader throughout the last minute, apart from short breaks, and
+  its current leader is not the claimant. A voter that doesn't answer is presumed dead.
 - If this peer's own replica objects, the claim is rejected. If other voters object, the claim is
   accepted only if the witnesses that signed outnumber them.
 

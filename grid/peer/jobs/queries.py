@@ -17,9 +17,9 @@ while the job has no leader, and after the job has ended. Only the first two pla
 
 - A peer that is not known to be a replica must first prove that it is or was one.
 - A job is reported as removed only after every machine that may still keep it has been asked.
-- After `GIVE_UP_S` without an answer, the question fails. A poll is a request that waits for new
-  output. If this peer has a replica of the job, that replica keeps answering polls. A poll then
-  doesn't fail in this way.
+- After `GIVE_UP_S` without an answer, the question fails. The exception is a poll (a request that
+  waits for new output) for a job of which this peer has a replica. That replica keeps answering
+  polls.
 """
 
 from __future__ import annotations

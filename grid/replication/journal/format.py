@@ -40,7 +40,7 @@ SECTOR_BYTES: Final = 512
 new.
 """
 
-# A frame's header starts with _BEGIN, the payload's length and the frame's number.
+# A frame's header starts with `_BEGIN`, the payload's length and the frame's number.
 _FIELDS: Final = struct.Struct(">BIQ")
 _CHECK: Final = struct.Struct(">I")
 _BEGIN: Final = 0x4A

@@ -34,7 +34,9 @@ class Incoming:
     """A snapshot that is being received. `data` holds the chunks that have arrived so far."""
 
     key: tuple[int, int, int, int]
-    """The identity of the transfer: the message's term, index, last_term and total_bytes."""
+    """The identity of the transfer: the message's `term`, `index`, `last_term` and
+    `total_bytes`.
+    """
     data: bytearray = field(default_factory=bytearray)
 
 
@@ -47,8 +49,9 @@ class FollowerRole(RaftBase):
     def _append_entries(self, sender: NodeId, message: AppendEntries) -> None:
         """Append the entries in a message from the current leader, and reply."""
         previous, entries = message.prev_index, message.entries
-        # This member has replaced its entries up to base_index with a snapshot, so it can't compare
-        # them with the leader's. The replaced entries were committed, so they are certain to match.
+        # This member has replaced its entries up to `base_index` with a snapshot, so it can't
+        # compare them with the leader's. The replaced entries were committed, so they are certain
+        # to match.
         if previous < self.log.base_index:
             entries = tuple(entry for entry in entries if entry.index > self.log.base_index)
             matches, previous = True, min(self.log.base_index, previous + len(message.entries))

@@ -110,7 +110,7 @@ def founding(
 
 
 class RaftLog:
-    """The log of one member. It maintains base_index ≤ snapshot.index ≤ last_index."""
+    """The log of one member. It maintains `base_index ≤ snapshot.index ≤ last_index`."""
 
     def __init__(self, durable: Durable) -> None:
         self.snapshot = durable.snapshot
@@ -121,7 +121,7 @@ class RaftLog:
         self._configs = [
             (entry.index, entry.config) for entry in self._entries if entry.kind is Kind.CONFIG
         ]
-        """The index and the content of each CONFIG entry after the snapshot, in log order."""
+        """The index and the content of each `CONFIG` entry after the snapshot, in log order."""
         self.bytes_after_snapshot = sum(entry.size_bytes for entry in self._entries)
 
     @property
@@ -208,7 +208,7 @@ class RaftLog:
 
         Terms never decrease along a log. If another log has `term` at `index`, the result is
         therefore the last position up to `index` at which the two logs can agree. If even the base
-        has a higher term, the result is base_index - 1, but at least 0.
+        has a higher term, the result is `base_index - 1`, but at least 0.
         """
         index = min(index, self.last_index)
         while index > self._base_index:

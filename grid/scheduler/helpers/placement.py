@@ -2,8 +2,9 @@
 
 This module runs on the job's leader, the peer that hands out the tasks. It keeps track of which
 peers have which blobs (stored files and objects). It asks `locality.py` to choose tasks, both for
-the leader's own workers and for other peers that request tasks. `locality.py` may leave a peer
-waiting for a while, so this module also offers the tasks again when that time is over.
+the leader's own workers and for other peers that request tasks. `locality.py` may leave a peer idle
+for a while if other peers have the tasks' inputs. When that time is over, this module offers the
+tasks again.
 
 A stage (a set of tasks, such as those of one `map` call) bypasses this module if its tasks read no
 large blob.

@@ -1,8 +1,9 @@
 """Finds the recorded call that matches a call made by a restarted script.
 
-After a job's leader has died, the script runs again and may submit its calls in a different order.
-`matching.py` uses this module to find their recorded results anyway. Two calls are equal if they
-share a *key*, which is a hash of the call's pickled arguments (`items.py`).
+If the machine that runs a script fails, another machine runs the script again. The script may then
+submit its calls in a different order. `matching.py` uses this module to find their recorded results
+anyway. Two calls are equal if they share a *key*, which is a hash of the call's pickled arguments
+(`items.py`).
 
 The job's log stores arguments in *segments*, each of which holds consecutive calls. If a segment
 has only one call, the segment's digest (its hash) is the key. Otherwise the keys must be computed
@@ -98,7 +99,7 @@ class Call(NamedTuple):
 
 
 class Pool:
-    """An index of the recorded calls that have the same function and the same parent task."""
+    """An index of the recorded calls of one function, all made by the script or all by one task."""
 
     def __init__(self, calls: Iterable[tuple[Keys, Call]]) -> None:
         self._calls: dict[bytes, list[Call]] = {}

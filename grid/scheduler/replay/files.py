@@ -1,13 +1,15 @@
 """Records a script's requests to the shared file system grid://, and replays their answers.
 
-When a job's leader dies, the new leader runs the script again from the start. If the script's
-requests were simply repeated, it would see different listings, find its own lock taken, and clear a
-folder that its finished tasks have already filled. The leader therefore writes each answer to the
-job's log, and the restarted script gets the recorded answers.
+A job's leader is the peer that runs its script. When the leader dies, the new leader runs the
+script again from the start. If the script's requests were simply repeated, it would see different
+listings, find its own lock taken, and clear a folder that its finished tasks have already filled.
+The leader therefore writes each answer to the job's log, and the restarted script gets the recorded
+answers.
 
 - Equal requests get their recorded answers in order. A recorded change is not made again.
-- A change is made only after all earlier events are committed to the log, so that a rerun reaches
-  the same request. The script gets the answer only after that answer is committed too.
+- A change is made only after all earlier events are committed to the log. A restarted script then
+  gets the same earlier results, and so reaches the same request. The script gets the answer only
+  after that answer is committed too.
 - If the script makes a change that is not in the record, the recorded answers about the same paths
   are not used any more.
 

@@ -1,9 +1,9 @@
 """Finds late tasks to start a second time, so that a slow or paused peer does not hold up a job.
 
-This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. A
-stage is the tasks of one `map` or one function, and a slot is a peer's capacity for one task.
-Copying begins when a stage has no queued tasks left. A peer with an idle slot then runs a copy of
-the task that has been late for longest.
+This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader (the
+peer that hands out the tasks). A stage is the tasks of one `map` or one function, and a slot is a
+peer's capacity for one task. Copying begins when a stage has no queued tasks left. A peer with an
+idle slot then runs a copy of the task that has been late for longest.
 
 - A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
   than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
@@ -84,8 +84,8 @@ class Speculator:
         """The most recently reported seconds per task, by stage."""
         self._since_s: dict[tuple[PeerId, int, int], float] = {}
         """The time at which a task was first seen running, keyed by (peer, stage, task). For a peer
-        with queued tasks, the key (peer, ALL, ALL) holds the time since which the peer has finished
-        no task.
+        with queued tasks, the key `(peer, ALL, ALL)` holds the time since which the peer has
+        finished no task.
         """
         self._late: list[tuple[float, PeerId, TaskRange]] = []
         """The late tasks that any peer may copy, as (start time, current holder, tasks), oldest

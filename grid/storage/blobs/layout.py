@@ -25,8 +25,8 @@ SHARDS = tuple(f"{number:02x}" for number in range(256))
 """The names of the blob folders, one for each value of a hash's first byte.
 
 With a million blobs, each folder has about 4,000 files. A folder is created only when it is needed.
-The reason is that a temporary grid deletes its store when it ends. Deleting all 256 folders would
-take a second on some disks.
+The reason is that a grid may be started for a single job, and its stores are deleted when that job
+ends. Deleting all 256 folders would take a second on some disks.
 """
 
 

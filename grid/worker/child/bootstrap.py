@@ -52,8 +52,8 @@ class Spawning:
     """An import hook that patches three modules as soon as they are imported.
 
     `multiprocessing.spawn` is patched to install our finders in each new interpreter. `subprocess`
-    is patched not to pass `OWN_OPTIONS` to new interpreters. `fsspec.registry` is given the grid://
-    file system.
+    is patched not to pass `OWN_OPTIONS` to new interpreters. `fsspec.registry` is given `grid://`,
+    the file system that the grid's machines share.
     """
 
     def __init__(self, own: dict[str, str], fallback: dict[str, str]) -> None:

@@ -109,7 +109,7 @@ class Probe:
             return self._call(item)
         finally:
             sys.setprofile(before)
-            # NUMERIC marks arithmetic that can round differently on different processors. The
+            # `NUMERIC` marks arithmetic that can round differently on different processors. The
             # operators of numpy don't appear as calls. If numpy has been imported, we therefore
             # assume that the task used them.
             self.reads |= NUMERIC * ("numpy" in sys.modules)
@@ -126,7 +126,7 @@ class Probe:
             probe._see_path(arguments[0])
 
     def _see_path(self, path: object) -> None:
-        """Set the LOCAL flag if `path` is absolute and lies outside the `common` folders.
+        """Set the `LOCAL` flag if `path` is absolute and lies outside the `common` folders.
 
         The flag means that the task depends on this machine's own files or settings.
         """

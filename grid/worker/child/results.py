@@ -48,9 +48,9 @@ FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
 
 Peers can send up to 64 KiB of results inside a message. A segment of `FLUSH_BYTES` plus one more
-small result still fits. The limit also ensures that a result with a large buffer is sent at once.
-Pickle refers to such a buffer without copying it. If the result had to wait, a later task could
-modify the buffer.
+small result still fits. `FLUSH_BYTES` is also small enough that a result with a large buffer is
+sent at once. That matters because pickle refers to such a buffer without copying it. If the result
+had to wait, a later task could modify the buffer.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only

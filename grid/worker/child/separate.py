@@ -85,8 +85,9 @@ class SeparateReporter(Reporter):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
         for change in found:
             # The notice about a write outside the job's folder is normally part of the result. But
-            # the notice names the machine, and only a worker's first task produces it. It would
-            # therefore make equal results differ, so it is sent as printed output instead.
+            # the notice names the machine, and a worker gives each notice only once, with the first
+            # task that causes it. It would therefore make equal results differ, so it is sent as
+            # printed output instead.
             if change.kind == OUTSIDE:
                 self._session.channel.send(
                     wire.Print(self._run.stage, index, 2),

@@ -5,9 +5,9 @@ Checking all of them takes microseconds, while a trivial task takes only a tenth
 worker therefore checks about every half millisecond, which means after every task unless the tasks
 are very short.
 
-Some changes could alter the next task's result, so they must never be missed. The functions that
-make such changes are patched to trigger a check right after the task. If a change can't be undone,
-such as closing a standard stream's descriptor, the worker exits.
+Some changes could alter the next task's result, so they can't wait for the next periodic check. The
+functions that make such changes are patched to trigger a check right after the task. If a change
+can't be undone, such as closing a standard stream's descriptor, the worker exits.
 """
 
 from __future__ import annotations

@@ -98,8 +98,8 @@ class Sandbox:
         """Return the (device, inode) to which each mounted path currently leads on the machine.
 
         If a mounted file or folder is replaced outside, a running sandbox keeps showing the old
-        one. A sandbox that was started in advance is therefore out of date if these numbers have
-        changed.
+        one. A sandbox that was started ahead of its job is therefore out of date if these numbers
+        have changed since its start.
         """
         found = []
         for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
