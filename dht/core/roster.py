@@ -241,8 +241,10 @@ class Roster:
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
             # An extension normally reaches at most one certificate lifetime into the future. But a
-            # recovery key is an admin's key that is kept offline and cannot renew itself. An
-            # admin's extension may therefore reach as far as the expiry in the admin's certificate.
+            # recovery key is an admin's key that is kept offline and cannot renew itself. Its
+            # certificate lasts for several lifetimes, and one extension must keep its whole chain
+            # valid for that long. An admin's extension may therefore reach as far as the expiry in
+            # the admin's certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:

@@ -1,8 +1,9 @@
 """Writes and reads the contents of `grid://` files on behalf of this machine's processes.
 
-A file's content is a blob, which is an immutable file that is named by its hash. Several peers,
-called its holders, keep a copy. The catalogue, a replicated table, maps paths to blobs and lists
-their holders. This module runs in the peer (the machine's daemon), and is called by `service.py`.
+`grid://` is the grid's shared file system. A file's content is a blob, which is an immutable file
+that is named by its hash. Several peers, called its holders, keep a copy. The catalogue, a
+replicated table, maps paths to blobs and lists their holders. This module runs in the peer (the
+machine's daemon), and is called by `service.py`.
 
 - A write first stores the copies, and only then adds the path to the catalogue. At least one copy
   must be on another machine's disk, unless no other machine that stores files is reachable.
@@ -87,7 +88,7 @@ class Contents:
                 tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
             )
             outcome = await node.catalogue.commit(write, job)
-            # A holder promises to keep a requested copy for LEASE_S. After that, the holder may
+            # A holder promises to keep a requested copy for `LEASE_S`. After that, the holder may
             # mistake the copy for the remains of a deleted file with the same content, and delete
             # the copy. A slow write may have outlasted the promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
@@ -191,7 +192,7 @@ class Contents:
         """Return the path of the blob in this peer's store, or None if it is absent or damaged.
 
         This peer may have a cached copy without being one of the blob's holders. Such a copy is
-        hashed again whenever its ctime has changed, and at least once every TRUST_S seconds.
+        hashed again whenever its ctime has changed, and at least once every `TRUST_S` seconds.
         """
         path = await self._store.path(blob)
         if path is None or blob in self._node.holdings.copies:

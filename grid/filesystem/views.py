@@ -1,4 +1,5 @@
-"""Signs and verifies the definitions of SQL views, which are files in `grid://views/`.
+"""Signs and verifies the definitions of SQL views, which are files in `grid://views/`, a folder of
+the grid's shared file system.
 
 A view can name a database server, and a peer that uses the view sends a password to that server. A
 forged view could therefore steal the password. To prevent this, the peer on which a user defines a
@@ -21,7 +22,7 @@ VIEW_DOMAIN: Final = "grid/view/1"
 
 
 def is_view(path: str) -> bool:
-    """Return whether the file at `path` defines a view. Only the files directly in FOLDER do, and
+    """Return whether the file at `path` defines a view. Only the files directly in `FOLDER` do, and
     files in its subfolders are ordinary data.
     """
     return path.rpartition("/")[0] == FOLDER

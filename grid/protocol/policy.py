@@ -1,6 +1,6 @@
 """Decides whether a peer (one machine's daemon) may run a job, and if not, why.
 
-This decision is used to choose the peers that run a job's tasks, store its log or lead the job. It
+This decision is used to choose the peers that run a job's script or tasks, or store its log. It
 is also used to tell users why a job waits. The decision depends on the peer's roles and on its
 policy. Roles are taken only from the peer's certificate. The policy is set by the machine's owner.
 

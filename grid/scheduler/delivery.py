@@ -1,9 +1,9 @@
 """Decides when the results of a stage are sent to the process that is waiting for them.
 
-A *stage* is the set of tasks of one `map`, or the submitted calls of one function. The `Producer`
-on the job's leader keeps one `Delivery` for each stage. An ordered stage delivers its results in
-the order of its tasks, without gaps. An unordered stage delivers them as they arrive. Each task is
-delivered once.
+A *stage* is the set of tasks of one `map`, or the submitted calls of one function. The peer that
+runs the job's script keeps one `Delivery` for each stage (see `producer.py`). An ordered stage
+delivers its results in the order of its tasks, without gaps. An unordered stage delivers them as
+they arrive. Each task is delivered once.
 
 The reader may be slow, so there is flow control. The credit (`CREDIT_BYTES`) limits how many bytes
 can be sent but not yet consumed. Delivery pauses at that limit. The last item before the pause may

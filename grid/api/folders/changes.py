@@ -52,7 +52,7 @@ PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.
 
 The data is bytes, or text if the output mentions the job's folder. When a task fails, a large
-output is stored as a blob and sent as a DEFERRED change instead.
+output is stored as a blob and sent as a `DEFERRED` change instead.
 """
 OUTSIDE: Final = -2
 """The kind of a change that carries a warning for the user (see `outside_writes.py`).
@@ -64,8 +64,10 @@ warning.
 LEFTOVER: Final = -3
 """The kind of a change to a file in a sandbox's /tmp or home (see `private.py`).
 
-`data` holds the end of the file, or the whole file. `before` holds the file's `private.Version` as
-JSON, or b"" if the task has removed the file.
+`before` holds the file's `private.Version` as JSON, or b"" if the task has removed the file. `data`
+holds the file's last bytes, starting at the offset `Version.size - len(data)`. That offset is
+normally 0. It can be higher if the earlier bytes were already sent, or if the file is too large to
+send.
 """
 MAP_BYTES: Final = 64 << 10
 """Contents of at least this size are memory-mapped instead of read."""
@@ -125,11 +127,11 @@ class Change(NamedTuple):
     kind: int
     mode: int = 0
     data: Any = b""
-    """The file's contents, the appended bytes, or the link's target. A DEFERRED change holds the
+    """The file's contents, the appended bytes, or the link's target. A `DEFERRED` change holds the
     hex hash and the size of a blob.
     """
     before: bytes = b""
-    """The digest of the contents that an EDIT started from, or b"" if the file didn't exist."""
+    """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist."""
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""
 
@@ -526,7 +528,7 @@ class Arrivals:
         self._warned = True
 
     def _check(self, change: Change) -> None:
-        """Raise GridError if the file has changed since the version that this EDIT started from.
+        """Raise GridError if the file has changed since the version that this `EDIT` started from.
 
         Two tasks may create the same new file with identical contents, for example a cache. That
         only causes a warning. If the file existed before the tasks ran, they conflict even if they

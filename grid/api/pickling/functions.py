@@ -24,7 +24,7 @@ from grid.ipc.wire import Buffer
 MARK = 0x67
 """The first byte of a function that is sent with states. A plain pickle begins with 0x80."""
 HEAD = struct.Struct("<BQ")
-"""The header, which holds MARK and the length of the states' pickle."""
+"""The header, which holds `MARK` and the length of the states' pickle."""
 States: TypeAlias = Mapping[str, Any]
 """The process state that a function needs, with one entry for each kind of state. For example, the
 entry "main" holds the script's globals.

@@ -38,7 +38,7 @@ Without a minimum, even small results would be evicted from a disk that is full 
 although evicting them frees almost no space.
 """
 KEPT_JOBS_MAX: Final = 100_000
-"""Each job counts as at least 1 / KEPT_JOBS_MAX of the share. This bounds the number of jobs, and
+"""Each job counts as at least `1 / KEPT_JOBS_MAX` of the share. This bounds the number of jobs, and
 with it the memory that the archive's index takes.
 """
 FRESH_S: Final = 60.0

@@ -164,8 +164,8 @@ class Submissions:
                     [f"on this machine or another one, type: {ALLOW_NETWORK}", *distrusting]
                 )
                 raise ControlError(Refusal.NETWORK.value, text, hint)
-            # This peer can't run the job, and only a peer with a replica can lead it. The job
-            # therefore needs a second replica on another peer.
+            # This peer stores the first replica but can't run the job. Only a peer with a replica
+            # can run the job's script. The job therefore needs a second replica on another peer.
             spec = replace(
                 spec, options=replace(spec.options, replicas=max(2, spec.options.replicas))
             )

@@ -1,10 +1,11 @@
 """Reads what a job's log says about a range of tasks, for a script that is being run again.
 
 The log has a record for each stage (the tasks of one `map`, or the calls of one function). The
-record keeps results, failures and lost results in separate tables. An earlier rerun of the script
-may also have replaced part of a segment (the pickled arguments of consecutive tasks). The rest of
-the old segment is then in further tables, whose names begin with `left_`. The functions here merge
-all these tables into one view for `matching.py`. They do no I/O.
+record keeps results, failures and lost results in separate tables. A result is lost if all its
+copies are gone. An earlier rerun of the script may also have replaced part of a segment (the
+pickled arguments of consecutive tasks). The rest of the old segment is then in further tables,
+whose names begin with `left_`. The functions here merge all these tables into one view for
+`matching.py`. They do no I/O.
 """
 
 from __future__ import annotations

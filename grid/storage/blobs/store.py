@@ -13,8 +13,8 @@ The store keeps these rules:
   blob whose content does not match its name is deleted and never returned.
 - When the quota is reached, the least recently used unpinned blobs are evicted. If that frees too
   little space, the call raises StoreFull.
-- Pins are not saved. After a restart, all blobs are therefore pinned by the owner RESTART. The peer
-  drops those pins later, when its jobs have had time to pin their blobs again.
+- Pins are not saved. After a restart, all blobs are therefore pinned by the owner `RESTART`. The
+  peer drops those pins later, when its jobs have had time to pin their blobs again.
 - Small blobs stay in memory if they need not survive a restart. When that memory is full, they are
   packed together into larger files (see `small.py`).
 
@@ -151,7 +151,7 @@ class BlobStore:
 
         When the memory for small blobs is full, this call blocks while it writes 8 MiB of them to
         disk. Raises StoreFull or OSError, and ValueError if the blob is larger than
-        SMALL_BYTES_MAX.
+        `SMALL_BYTES_MAX`.
         """
         data = b"".join(buffers)
         if len(data) > SMALL_BYTES_MAX:
@@ -379,9 +379,9 @@ class BlobStore:
     def extend_quota(self, more_bytes: int) -> None:
         """Raise the quota by `more_bytes`, or lower it if the number is negative.
 
-        The `grid://` file system keeps its blobs in this store, but has a quota of its own. It
-        raises the store's quota by the size of its blobs, so that they take no space away from
-        other blobs.
+        The grid's shared file system (`grid://`) keeps its blobs in this store, but has a quota of
+        its own. It raises the store's quota by the size of its blobs, so that they take no space
+        away from other blobs.
         """
         self._room.quota_bytes += more_bytes
 

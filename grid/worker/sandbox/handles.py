@@ -39,7 +39,8 @@ holds fewer.
 """
 NESTING_MAX: Final = 2
 """A socket's descriptor can be queued inside another socket. We follow such nesting to this depth.
-Each level can use as many as 253 of the daemon's descriptors.
+Each level can use as many as 253 of the daemon's descriptors, because Linux allows that many in one
+message.
 """
 _PIDFD_OPEN, _PIDFD_GETFD, _SO_PEEK_OFF, _SO_MEMINFO, _SCM_PIDFD = 434, 438, 42, 55, 4
 _REMOVED: Final = re.compile(
