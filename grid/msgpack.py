@@ -7,7 +7,8 @@ therefore encodes such a string as a msgpack extension, and does the same for a 
 key. Every other value is encoded by msgspec directly, at its full speed.
 
 The daemon uses this module through `grid.protocol.codec`. The processes that run users' code use it
-directly, because they must not import the `dht` package.
+directly. They must not import the `dht` package, whose dependencies could conflict with the user's
+own packages.
 """
 
 from __future__ import annotations

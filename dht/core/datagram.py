@@ -27,8 +27,9 @@ VERSION = 1
 MAGIC = b"pgd"
 DATAGRAM_DOMAIN = "grid/datagram/1"
 DATAGRAM_BYTES_MAX = 1_400
-"""The size limit of a datagram. It avoids fragmentation on Ethernet, PPPoE and WireGuard, whose
-packets hold at most 1,500, 1,492 and 1,420 bytes.
+"""The size limit of a datagram. The IPv4 and UDP headers add 28 bytes. The total fits into one
+packet on Ethernet (1,500 bytes) and PPPoE (1,492 bytes). On WireGuard (1,420 bytes), only a
+datagram of more than 1,392 bytes is fragmented.
 """
 ID_LENGTH = 8
 """The length of a message id in bytes. It is long enough that an attacker who cannot see a request

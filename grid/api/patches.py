@@ -203,8 +203,10 @@ class _Wrapper:
 
     @property
     def __call__(self) -> Any:
-        """The callable that handles this call. `__call__` is a property, so it adds no stack
-        frame.
+        """The callable that handles this call.
+
+        A `__call__` method would stay on the stack during the call. This property has already
+        returned when Python calls its value, so it adds no stack frame.
         """
         return object.__getattribute__(self, "_patch").resolve()
 

@@ -1,9 +1,9 @@
 """The grid's shared file system, whose paths start with `grid://`.
 
 File names and file contents are stored separately. The *catalogue* is a table that maps each path
-to a content reference. A group of peers replicates the catalogue with Raft. Content is stored as a
-*blob*, a file named by its hash, on up to three peers. The file system runs no background task and
-sends no message until it is first used. Start with `catalogue.py`.
+to the hash of the file's content. A group of peers replicates the catalogue with Raft. Content is
+stored as a *blob*, a file named by its hash, on up to three peers. The file system runs no
+background task and sends no message until it is first used. Start with `catalogue.py`.
 
 The catalogue:
 

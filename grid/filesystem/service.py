@@ -1,4 +1,4 @@
-"""Serves the `grid://` requests of this machine's commands and jobs.
+"""Gives this machine's commands and jobs access to `grid://`, the grid's shared file system.
 
 The service runs in the peer (the grid's daemon), and `grid.ipc.file_requests` defines the requests.
 File data is passed through a staging folder, which the requesting process shares with the peer. A

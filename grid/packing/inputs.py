@@ -81,7 +81,8 @@ def placed(found: dict[str, str]) -> dict[str, int]:
 
     Two kinds of file have no such location:
 
-    - Files of the standard library.
+    - Files of Python's standard library, which the user selects with a pattern that starts with
+      "{stdlib}".
     - Files that were given by an absolute path and lie outside the script's folder.
     """
     return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}

@@ -2,8 +2,8 @@
 
 The state machine in `raft/` does no I/O. It takes events and returns effects, such as disk writes
 and outgoing messages. `RaftLoop` is a task in the peer's daemon. It feeds events to the state
-machine and carries out the effects. Both the jobs' logs and the table of `grid://` files are
-replicated with this loop.
+machine and carries out the effects. Both the jobs' logs and the table of files in the grid's shared
+file system are replicated with this loop.
 
 The loop works in rounds. A round passes the queued events to the state machine, and then:
 
@@ -14,8 +14,8 @@ The loop works in rounds. A round passes the queued events to the state machine,
 A member therefore never sends a vote or an acknowledgement before the matching record is on disk.
 While the disk is busy, new events wait in the inbox.
 
-The journal (the log on disk) has a fault hook. The loop calls it before sending each message, with
-the name of that protocol step. A simulation can thus kill the process at any such step.
+Before sending each message, the loop calls the hook `Journal.at` with the name of that protocol
+step. A test can use the hook to kill the process at any such step.
 """
 
 from __future__ import annotations

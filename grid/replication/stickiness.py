@@ -6,8 +6,8 @@ still makes a leader step down, so one faulty member could depose every leader. 
 message a challenge. `raft_loop.py` passes each incoming message through this filter, which drops
 challenges. The filter cannot break Raft's guarantees, because Raft already tolerates lost messages.
 
-- A follower drops challenges for as long as it would refuse a vote, or until its leader reports
-  that it has stepped down.
+- A follower drops challenges for as long as it would refuse a vote. It stops earlier if its leader
+  reports having stepped down.
 - A leader drops challenges as long as the voters that have sent none still form a majority. The
   challengers appear silent to the leader, so they are eventually replaced.
 """

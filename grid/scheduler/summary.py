@@ -127,8 +127,10 @@ def unpack_outcome(data: bytes) -> Outcome:
 
 
 def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
-    """Return a list with one entry that sums up all stages that checkpoints have removed. The list
-    is empty if no stage was removed.
+    """Return a list with one entry that sums up all removed stages.
+
+    Stages are removed when the script saves its state with `grid.checkpoint`. The list is empty if
+    no stage was removed.
     """
     stage = {
         "index": first,

@@ -5,10 +5,10 @@ the same tasks batch them differently, so their segments can't be compared direc
 splits a segment into one segment per task and hashes each of them. Both the peer that ran the tasks
 and the job's leader use it.
 
-Splitting must not unpickle anything, because the daemon must not run a job's code. Under
-`--verify`, a worker therefore writes only two kinds of segment (see `child/separate.py`). The first
-kind holds a single result. The second holds several *plain* results, which are small,
-self-contained pickles.
+This module runs in the daemon, which must not run a job's code. Unpickling can run code, so a
+segment must be split without unpickling it. To make that possible under `--verify`, a worker writes
+only two kinds of segment (see `child/separate.py`). The first kind holds a single result. The
+second holds several *plain* results, which are small, self-contained pickles.
 
 A hash covers every byte that is later used to load the result.
 """

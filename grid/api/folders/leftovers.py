@@ -9,8 +9,8 @@ example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
 Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
 of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
-range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. A
-task wrote them, but the result of that run was discarded. Such bytes are cut out of the file.
+range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. They
+were written by a task whose result was discarded. Such bytes are cut out of the file.
 
 Further rules:
 
@@ -62,8 +62,8 @@ REMOVALS_MAX: Final = 10_000
 """The maximum number of removals that are remembered.
 
 A removal is remembered because a result that arrives later may still include the removed file. Such
-a result comes from a task that ran at about the same time as the removal, so old removals can be
-forgotten.
+a result comes from a task that ran at about the same time as the removal. It normally arrives soon
+afterwards, so old removals can be forgotten.
 """
 
 Ranges: TypeAlias = tuple[Range, ...]

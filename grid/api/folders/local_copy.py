@@ -155,7 +155,7 @@ def _lies_in(name: str, folders: set[str]) -> bool:
 
 
 def removals(changed: dict[str, State | None], before: dict[str, State]) -> list[Change]:
-    """Return a REMOVED change for each removed name, with contents before their folder.
+    """Return a `REMOVED` change for each removed name, with contents before their folder.
 
     A folder that was replaced by a file or a link also counts as removed.
     """
@@ -173,7 +173,7 @@ def replaces_folder(old: State, state: State) -> bool:
 def _add(events: Events, later: Events) -> None:
     """Merge `later` into `events`.
 
-    READ_FIRST means that a file's first event was a read, so the flag is ignored for a name that
+    `READ_FIRST` means that a file's first event was a read, so the flag is ignored for a name that
     already has events.
     """
     for name, kinds in later.items():

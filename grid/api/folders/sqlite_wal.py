@@ -10,7 +10,8 @@ changes these files, which would look like a conflicting write. The rules are:
   rebuild the index.
 - When the last connection closes, SQLite moves the log into the database file. Even a task that
   only reads could thus change that file. To prevent this, a worker holds a lock that imitates one
-  more connection. It keeps the lock while the task's caller has a log for the database.
+  more connection. It takes this lock if it has received the database's log from the process that
+  submitted the task.
 """
 
 from __future__ import annotations

@@ -40,8 +40,8 @@ IN_CATALOGUE = ("",)
 """The value of `Extent.holders` for a file in `grid://`, the grid's shared filesystem.
 
 The filesystem's catalogue (its table of files) knows which peers really hold the blob. The extent
-doesn't list those peers, because they change over time, and a task's pickled arguments must be the
-same in every run of the script.
+doesn't list those peers, because they change over time. An extent may be part of a task's
+arguments, and a restarted script reuses a task's earlier result only if the arguments are the same.
 """
 
 

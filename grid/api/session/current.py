@@ -6,7 +6,8 @@ job.py` has none, so its first call starts an embedded grid: a private grid on t
 (see `launch.py`). If `GRID_IN_PROCESS` is set, tasks run in the script's own process instead (see
 `in_process.py`).
 
-A forked child shares its parent's socket and must not use it, so its calls raise GridError.
+A session talks to the grid over a socket. A forked child inherits that socket and must not use it,
+so the child's calls raise GridError.
 """
 
 from __future__ import annotations

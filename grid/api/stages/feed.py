@@ -174,8 +174,9 @@ def _is_batch(stage: MapStage, chunk: Sequence[Any]) -> bool:
     """Return whether `chunk` can be pickled at once, as a segment of its own.
 
     The chunk must hold only numbers. Sending it this way ends the current segment early. A script
-    that is run again after a failure must reproduce the segments of its earlier run. A rerun
-    therefore allows this only directly after a complete segment (`stage.full`).
+    that is run again after a failure must reproduce the segments of its earlier run. In such a
+    rerun, the chunk can therefore be sent this way only if the current segment is complete
+    (`stage.full`).
     """
     return NUMBERS.issuperset(map(type, chunk)) and (stage.full or not stage.recorded)
 

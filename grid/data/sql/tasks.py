@@ -37,8 +37,9 @@ class StageTask:
     def __call__(self, root: Node) -> list[list[Piece]]:
         """Run the plan `root`, store its output, and return the stored pieces of each partition.
 
-        Raises SqlError if the data caused an error, and MemoryError if memory ran out. Any other
-        DataFusion error is raised as Unsplittable. The script then retries the query in one task.
+        Raises `SqlError` if the data caused an error, and `MemoryError` if memory ran out. Any
+        other DataFusion error is raised as `Unsplittable`. The script then retries the query in one
+        task.
         """
         with local.scratch() as folder:
             sorts = sum(node.partitions for node in root.walk() if node.kind == Kind.SORT)

@@ -57,8 +57,8 @@ class GridCommands:
     members: Members
     wall_s: Callable[[], float]
     hand_over_files: Callable[[Note, bool], Awaitable[None]]
-    """A function that hands this machine's grid:// files over to other machines. If its second
-    argument is true, it raises ControlError when files would be lost.
+    """A function that hands this machine's part of the grid's shared file system over to other
+    machines. If its second argument is true, it raises ControlError when files would be lost.
     """
     hand_over: Callable[[Note, bool], Awaitable[None]]
     """A function that hands the running jobs and tasks over to other machines. If its second
@@ -136,9 +136,9 @@ class GridCommands:
             (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
                 finding
             )
-        # A job counts as removed once a peer has deleted it from its archive. We leave such jobs
-        # out instead of showing that state, which could be wrong: only the jobs' leaders were
-        # asked, and another machine may still have a copy.
+        # A peer reports an ended job as removed once it has deleted its own copy of the job. We
+        # leave such jobs out instead of showing that state, which could be wrong. Only the peers
+        # that ran the jobs' scripts were asked, and another machine may still have a copy.
         known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return {

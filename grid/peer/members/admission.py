@@ -64,8 +64,8 @@ costs other members about thirty datagrams.
 """
 LOOKUPS_MAX: Final = 64
 """The maximum number of queued or running lookups of unknown invites. The transport handles at most
-`JOINS_MAX` joining machines at once. This limit is half of that number, so that fake invites can't
-lock out all real ones.
+`JOINS_MAX` joining machines at once, and this limit is half of that number. Every fake invite needs
+a lookup, so the other half stays available for invites that this peer already knows.
 """
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)

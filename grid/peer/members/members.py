@@ -4,8 +4,8 @@ A revocation is a signed statement in the roster, the list of membership stateme
 share. When the roster changes, this module reacts as follows:
 
 - Connections to a revoked machine are closed.
-- The revoked machine's jobs are cancelled. A job's leader (the peer that runs its script) cancels
-  it. Otherwise the next peer that takes the job over does so.
+- The revoked machine's jobs are cancelled. Each job is cancelled by its leader, the peer that runs
+  its script. If the leader is gone, the next leader cancels the job.
 - Other machines' jobs treat the revoked machine as if it had crashed. If the machine stored a
   replica of a job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed

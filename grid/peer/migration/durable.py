@@ -1,4 +1,4 @@
-"""Crash-safe file operations for the migrations that upgrade a peer's home folder.
+"""Crash-safe file operations for the migrations that upgrade a peer's data folder.
 
 Each operation is atomic, and is synced to disk by the time that it returns. All of them raise
 OSError on failure. They use the `Disk` interface, so that a test can simulate a power cut at every

@@ -144,8 +144,8 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
-    # The note STARTABLE says that some machine has been able to start the job. The first upgraded
-    # machine might be unable to run the job. Without the note, the job would then be marked as
+    # Record in the job's state that some machine has been able to start the job. The first upgraded
+    # machine might be unable to run the job. Without this record, the job would then be marked as
     # failed.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))

@@ -60,7 +60,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
-    # An Ask is a request about a job, and most kinds change nothing. The three kinds that do
+    # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
     # Any member may need to check a peer's claim to lead a job.
@@ -74,12 +74,12 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Fetching: Who.MEMBER,
     # The file system checks permissions itself.
     messages.Files: Who.MEMBER,
-    # Steal asks for tasks. It is restricted because the answer contains the key that decrypts the
+    # `Steal` asks for tasks. It is restricted because the answer contains the key that decrypts the
     # job's environment variables.
     messages.Steal: Who.RUNNER,
-    # Helpers, the peers that run a job's tasks, send these. They need only WORKER, which unlike
-    # RUNNER ignores the sender's policy. A helper can thus still deliver results that it computed
-    # before its policy changed.
+    # Helpers, the peers that run a job's tasks, send these. They need only `Who.WORKER`, which
+    # unlike `Who.RUNNER` ignores the sender's policy. A helper can thus still deliver results that
+    # it computed before its policy changed.
     messages.GrantTaken: Who.WORKER,
     messages.GrantChain: Who.WORKER,
     messages.Claims: Who.WORKER,
@@ -264,11 +264,13 @@ class Access:
         return known is not None and bool(known[0].roles & Role.SUBMIT)
 
     def works_for(self, peer: PeerId, job: bytes, grants: Sequence[Signed]) -> bool:
-        """Return whether a peer works on a running job, and so may write to grid:// for the job.
+        """Return whether a peer works on a running job.
+
+        Such a peer may write to the grid's shared file system (grid://) on the job's behalf.
 
         The peer must either be the job's leader or have been given tasks. In the second case,
         `grants` must be a chain of signed task assignments that starts at one of the job's leaders.
-        Raises NoAnswer if this peer can't decide yet, because an announcement of the job or of a
+        Raises `NoAnswer` if this peer can't decide yet, because an announcement of the job or of a
         new leader may still be in transit. The requesting peer then asks again.
         """
         if not job:

@@ -1,9 +1,10 @@
 """The state of a job, which is built by applying the committed events of its log in order.
 
-Every machine that holds a copy of the job's log keeps a `JobState`. If the machine that runs the
-job's script dies, its successor runs the script again and answers the script's calls from this
-state. That is called a replay. Tasks are grouped into stages, such as the tasks of one `map` call,
-and `records.py` holds the state of each stage. This module does no I/O.
+Every machine that holds a copy of the job's log keeps a `JobState`. The machine that runs the job's
+script is the job's leader. If the leader dies, its successor runs the script again and answers the
+script's calls from this state. That is called a replay. Tasks are grouped into stages, such as the
+tasks of one `map` call, and `records.py` holds the state of each stage. A task is declared when the
+log records its arguments. This module does no I/O.
 
 - All copies must agree. The same events therefore always give the same state, even if the state was
   saved to a snapshot and restored in between.
@@ -99,7 +100,7 @@ class JobState:
         self.next_stage = 0
         self.output_length: dict[int, int] = dict.fromkeys(FDS, 0)
         self.output: dict[int, bytearray] = {fd: bytearray() for fd in FDS}
-        """The start of stdout and stderr, up to OUTPUT_KEPT_BYTES in total. A machine that starts
+        """The start of stdout and stderr, up to `OUTPUT_KEPT_BYTES` in total. A machine that starts
         from a snapshot gets the output from here.
         """
         self.provisional: Provisional | None = None
@@ -311,10 +312,12 @@ class JobState:
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
         """Return the parts of [lo, hi) that are declared and not done, failed or cancelled.
 
-        There is one exception, in stages whose results get turns. If `turn` is zero or more, the
-        current event repeats a result. The script received that result before the task was
-        cancelled. For such an event, this method also returns the cancelled tasks, and stops
-        marking them as cancelled.
+        There is one exception, in stages whose results get turns. Suppose that the script received
+        a result and later cancelled the whole stage. If a replay declares that task again, the task
+        is marked as cancelled at once. But the script must still receive the same result. The
+        replay therefore records the result again, in an event whose `turn` is zero or more. For
+        such an event, this method also returns the cancelled tasks, and stops marking them as
+        cancelled.
         """
         parts = [
             gap for a, b in stage.declared.intersect(lo, hi) for gap in stage.results.gaps(a, b)

@@ -88,7 +88,7 @@ class Verdict:
 
 
 class RecordMatcher:
-    """Hands out the recorded results during one replay, and remembers which of them are used."""
+    """Hands out the recorded results to one rerun of the script, and remembers which are used."""
 
     def __init__(self, job_state: JobState) -> None:
         self._stages = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
@@ -301,7 +301,7 @@ class RecordMatcher:
 
         A positive number shows that the script has diverged from its earlier run. The `cancelled`
         stages don't count, because timing decides how far a script gets before it cancels.
-        Submitted calls don't count either, because a leader that died during its own replay may
+        Submitted calls don't count either, because a leader that died during its own rerun may
         have recorded one call at two positions.
         """
         unused = 0

@@ -49,8 +49,9 @@ consecutive results is checked. The range grows by one task for every `DRAW_RESU
 the peer has returned in the stage.
 
 Longer ranges help a liar only slightly. With `--verify quorum:N`, one draw in eight leads to a
-check, so a liar passes seven draws on average. By falsifying whole ranges, it therefore gains seven
-undetected lies for every 2,048 results that it has returned.
+check, so a liar passes seven draws on average before it is caught. If it starts to lie after R
+results, each range has about R / 2,048 extra tasks. In total, it thus gains about 7 * R / 2,048
+undetected lies, which is 0.3 % of R.
 """
 VARYING_MIN: Final = 3
 """Once honest machines have disagreed on this many tasks, we assume that all results of the stage
@@ -131,8 +132,10 @@ class Validator:
 
     def _trusts(self, peer: PeerId, stage: int) -> bool:
         """Return True if it is enough to check a sample of the peer's results in this stage."""
-        # If a stage's results always vary, no peer can earn trust in it. With `--verify spot`,
-        # every peer is therefore trusted in such a stage, unless it has lost its trust.
+        # A peer earns trust when other peers confirm its results, which is impossible if the
+        # stage's results vary. Every result would then be checked. With `--verify spot`, the user
+        # asked only for a sample, so we waive the need to earn trust. The exception is a peer whose
+        # streak is negative, because one of its results differed for no convincing reason.
         if self.varies(stage) and self.mode.is_spot:
             return self.trust.streaks.get(peer, 0) >= 0
         return self.trust.trusts(peer, stage, self.mode) and not self._disputes[peer]

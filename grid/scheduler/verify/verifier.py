@@ -317,8 +317,9 @@ class Verifier:
             if (vote := ruling.witnesses[0]).failed:
                 scheduler.runner.queue.remove(stage.index, task, task + 1)
                 scheduler.tallies[vote.peer].executed -= 1
-                # The script unpickles the exception, which can run code. Unless the exception is
-                # confirmed or comes from an own machine, the script gets only its text.
+                # The script unpickles the exception, which can run code. The script therefore gets
+                # only the exception's text, unless enough owners agree on the failure or it comes
+                # from an own machine.
                 believed = ruling.basis is Basis.AGREED or self.is_own(vote.peer)
                 scheduler.fail(
                     vote.peer,

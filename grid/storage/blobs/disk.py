@@ -3,11 +3,11 @@
 A blob is an immutable file that is named by the hash of its content.
 
 Every operation that may fail goes through the `Disk` interface. `RealDisk` calls the operating
-system. Tests and simulations substitute a disk that tears writes, fails or fills up.
+system. Tests substitute a fake disk that tears writes, fails or fills up.
 
 The methods of `Disk` behave like the functions in `os`: they block, they raise OSError, and a write
 may be short. The functions in this module block and raise OSError too. Pass slow calls to
-`Disk.run`, which uses a thread on a real disk and runs them inline in a simulation. Code that runs
+`Disk.run`, which uses a thread on a real disk and runs them inline on a fake disk. Code that runs
 in such a thread must not touch the store's in-memory state.
 """
 

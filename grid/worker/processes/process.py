@@ -58,6 +58,7 @@ class Child(ChildChannel):
         The pool enforces the limit by measuring the process and its descendants. In addition, the
         process asks the kernel to refuse allocations above `size`. If `size` is 0, the kernel's
         limit is the default limit plus `RESERVED_BYTES`, or none if there is no default limit.
+        `RESERVED_BYTES` is a margin for address space that is reserved but never used.
         """
         self.memory_bytes_max = size or self.memory_bytes_default
         default = self.memory_bytes_default + RESERVED_BYTES if self.memory_bytes_default else 0

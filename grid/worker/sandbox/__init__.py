@@ -1,9 +1,9 @@
 """The sandbox that isolates a job's processes from the machine that runs them.
 
 **The problem.** A machine in a grid runs Python code that other members submit. That code must be
-able to use the installed software. It must not read the owner's files or the daemon's keys, change
-the system, or exhaust the machine. The daemon usually has no special privileges, so jobs run under
-its own user id, and file permissions protect nothing.
+able to use the installed software. It must not read the files of the machine's owner or the
+daemon's keys, change the system, or exhaust the machine. The daemon usually has no special
+privileges, so jobs run under its own user id, and file permissions protect nothing.
 
 **The approach.** Each job runs under bubblewrap, a tool that creates Linux namespaces without
 privileges. There are three layers:
