@@ -68,7 +68,8 @@ def options(
     - `retries` is the number of times that a task is run again after it raised an exception.
     - `task_timeout` is the number of seconds that a task may run before it fails with
       `TaskTimeout`.
-    - `cpus` is the number of slots that each task occupies.
+    - `cpus` is the number of slots that each task occupies. By default, a machine has one slot for
+      each processor core.
     - `memory` is the memory that a task may use, in bytes or as text such as `"2G"`. The task runs
       only on a machine that has room for it, and fails with `MemoryExceeded` if it uses more.
     - `tags` restricts the tasks to machines that have all of these tags.

@@ -106,7 +106,7 @@ class Executor(concurrent.futures.Executor):
             squares = list(executor.map(pow, range(10), [2] * 10))
 
     - `max_workers` is the largest number of this executor's calls that run at a time. With None,
-      only the grid's slots limit them.
+      only the grid's capacity (see `grid.slots`) limits them.
     - `initializer` is called with the arguments `initargs` in each worker process. It runs before
       that process runs any of this executor's calls. If it fails, the calls raise
       `concurrent.futures.BrokenExecutor`.

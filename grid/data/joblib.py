@@ -198,8 +198,11 @@ class _Run:
                 future = self._done.get()[2]
                 callback = self._running.pop(future)
                 self._launch()
-            # Hold joblib's lock for the whole callback. Otherwise an exception from the user's
-            # input iterator could be lost between the callback's steps.
+            # The callback first stores the result, and then takes the next batch from the user's
+            # input iterator. It releases joblib's lock between those steps. If the iterator raised
+            # an exception in the script's thread during that gap, joblib could treat the input as
+            # finished and never report the exception. We therefore hold the lock for the whole
+            # callback.
             with callback.parallel._lock:
                 callback(future)
             # Don't keep the result alive while waiting for the next batch.

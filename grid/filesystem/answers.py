@@ -1,4 +1,4 @@
-"""Computes the answers to listings and health checks of the `grid://` file system.
+"""Computes the answers to listings and health checks of `grid://`, the shared file system.
 
 A peer that has a replica of the catalogue (the table of all file names) calls this module when
 another peer queries it. A long listing is sent in pages. All pages come from the state of the

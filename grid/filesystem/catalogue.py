@@ -1,4 +1,4 @@
-"""The catalogue of the `grid://` file system: the table of all files, and the operations on it.
+"""The catalogue of `grid://`, the shared file system: the table of files, and its operations.
 
 The catalogue maps each path to a blob (a file's content, named by its hash), and each blob to the
 peers that hold a copy. Several peers replicate it with Raft, and each applies the same events
@@ -332,11 +332,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
 
     def _quarantine(self, other: Catalogue, dot: Dot) -> Outcome:
-        """Put the new files of `other` into CONFLICTS, instead of merging `other` into this
+        """Put the new files of `other` into `CONFLICTS`, instead of merging `other` into this
         catalogue.
 
         This is for a catalogue that is implausible, because its clock claims log entries that don't
-        exist yet. No existing file is changed. The outcome's `path` is CONFLICTS.
+        exist yet. No existing file is changed. The outcome's `path` is `CONFLICTS`.
         """
         new = {
             path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])
@@ -350,7 +350,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         return Outcome(path=CONFLICTS, files=len(new))
 
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
-        """Add a file below CONFLICTS, under a name made from its path and its hash."""
+        """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
         aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
         taken = self._obstacle(aside, True) or self.files.get(aside, file).blob != file.blob
         self._link(f"{CONFLICTS}.{file.blob.hex()}" if taken else aside, replace(file, dot=dot))
@@ -359,7 +359,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         """Apply the changes that `other` has made since the two histories split. Return the number
         of conflicting paths.
 
-        If `keep` is true, files that `other` has removed or replaced are moved to CONFLICTS.
+        If `keep` is true, files that `other` has removed or replaced are moved to `CONFLICTS`.
         """
         conflicts = 0
         for path, mine in list(self.files.items()):

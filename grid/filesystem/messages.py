@@ -1,7 +1,7 @@
-"""The requests that peers send each other about the `grid://` file system, and their answers.
+"""The requests that peers send each other about `grid://`, and their answers.
 
-Each request is sent inside a `grid.protocol.messages.Files` message, and `node.py` handles it. The
-docstrings use these terms:
+`grid://` is the file system that the grid's machines share. Each request is sent inside a
+`grid.protocol.messages.Files` message, and `node.py` handles it. The docstrings use these terms:
 
 - The *catalogue* is the table that maps paths to contents. A group of peers replicates it with
   Raft. One of those peers is the *leader*.

@@ -1,7 +1,8 @@
 """Finds and repairs damage in the copies of `grid://` files that this peer holds.
 
-A copy is a blob, which is named by the hash of its content, so hashing a copy shows whether it is
-damaged. Every peer runs a `Scrubber` in the background.
+`grid://` is the file system that the grid's machines share. A copy is a blob, which is named by the
+hash of its content, so hashing a copy shows whether it is damaged. Every peer runs a `Scrubber` in
+the background.
 
 - Writing to a file changes its ctime, so a copy that was modified is found and hashed within
   seconds.
@@ -66,7 +67,7 @@ class Scrubber:
         self._wake.set()
 
     async def run(self) -> None:
-        """Check the copies every SWEEP_S and repair the damaged ones, until cancelled."""
+        """Check the copies every `SWEEP_S` and repair the damaged ones, until cancelled."""
         holdings = self._holdings
         while True:
             began_s, self._wake = boot_time_s(), trio.Event()

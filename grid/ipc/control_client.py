@@ -32,8 +32,8 @@ from grid.platform.sockets import short_address
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
-"""The file in which a peer of the old release 19180a6 stores the socket's path. That release writes
-the file if the home's path is too long for a socket address.
+"""The file in which a peer of an old release (commit 19180a6) stores the socket's path. That
+release writes the file if the home's path is too long for a socket address.
 """
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
@@ -216,7 +216,7 @@ class Client:
         return Stream(self, self._last_id, method, version)
 
     def peer_version(self) -> str:
-        """Return the version of peergrid that the peer runs. Raises ControlError."""
+        """Return the version of this package that the peer runs. Raises ControlError."""
         if not self._version:
             if (reply := self._probe("release")) is not None:
                 self._version = str(reply.result["version"])
@@ -347,7 +347,7 @@ class Stream:
             self._ended = True
             if error.code in ("unknown-method", "bad-request"):
                 raise _too_old(error.code, version, self._method)
-            # peergrid may have been upgraded while the peer was running. The peer may then have
+            # This package may have been upgraded while the peer was running. The peer may then have
             # failed because it imported a module of the new release. We therefore add advice on
             # restarting the peer.
             if error.code == "internal":

@@ -1,10 +1,10 @@
 """Writes the events of a job to its replicated log, in the order in which they happen.
 
-The recorder runs on the job's leader. If the leader dies, its successor *replays* the log: it runs
-the script again, and answers the script's calls with the recorded results. The events are therefore
-the script's calls, their results, the script's output, its checkpoints and its end. Calls are
-recorded as *stages* (the tasks of one `map` or one function) and *segments* (the pickled arguments
-of consecutive tasks).
+The recorder runs on the job's leader, the peer that runs the job's script. If the leader dies, its
+successor *replays* the log: it runs the script again, and answers the script's calls with the
+recorded results. The events are therefore the script's calls, their results, the script's output,
+its checkpoints and its end. Calls are recorded as *stages* (the tasks of one `map` or one function)
+and *segments* (the pickled arguments of consecutive tasks).
 
 - Small results go into the log itself, up to a budget for each job. Other results are stored in
   *blobs* (files named by their hashes), often several results in one blob. A *pure* task may safely

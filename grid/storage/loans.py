@@ -2,11 +2,12 @@
 
 A blob is a file named by the hash of its content. The peer's blob store holds the blobs of all
 jobs, so the sandbox hides it. When a job requests a blob, the peer lends the blob as a hard link.
-The link is in a folder that the job can see.
+The link is in a folder that the job can see. A job therefore sees only the blobs that it has
+requested.
 
-That folder is mounted read-only in the sandbox, and Linux does not allow a hard link from one mount
-to another. A job therefore sees only the blobs that it has requested, and cannot change any of
-them.
+The folder is mounted read-only in the sandbox, so the job cannot change a blob there. Nor can the
+job link a blob into a writable folder, because Linux does not allow a hard link from one mount to
+another.
 """
 
 from __future__ import annotations
@@ -46,9 +47,9 @@ class _Loan:
 class Loans:
     """The blobs that are lent to one job, as hard links in `folder`.
 
-    Adding or removing a link changes a file's ctime, which the `grid://` file system would mistake
-    for damage. After each change, `relinked` is therefore called with the blob's name and the old
-    and new ctime in nanoseconds.
+    Adding or removing a link changes a file's ctime. The grid's shared file system, `grid://`,
+    keeps its data in blobs too, and takes a changed ctime as a sign of damage. After each change,
+    `relinked` is therefore called with the blob's name and the old and new ctime in nanoseconds.
     """
 
     def __init__(self, folder: Path, relinked: Callable[[bytes, int, int], None]) -> None:

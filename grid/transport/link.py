@@ -186,7 +186,7 @@ class Link:
                 await self.channel.send(self._first)
             frames: list[Frame] = []
             while not any(frame.kind == BYE for frame in frames):
-                # This ping is sent if no frame is queued within KEEPALIVE_S.
+                # This ping is sent if no frame is queued within `KEEPALIVE_S`.
                 frames = [Frame(PING, int(self.kept()), b"")]
                 with trio.move_on_after(KEEPALIVE_S):
                     frames = await self.outbox.take()

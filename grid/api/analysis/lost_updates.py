@@ -136,8 +136,8 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
     """Return the names of the variables that tasks must not change. A variable qualifies if tasks
     can change it and the script may read it afterwards.
 
-    The result may also include the special names ARGUMENT, PRIVATE and `uses.OBJECT`, which are not
-    names of variables.
+    The result may also include the special names `ARGUMENT`, `PRIVATE` and `uses.OBJECT`, which are
+    not names of variables.
     """
     names = {
         name

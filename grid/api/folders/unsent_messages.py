@@ -58,8 +58,9 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
 def explain(error: BaseException, setup: wire.Setup) -> None:
     """Add notes about missing files and sandbox restrictions to `error` and to its causes."""
     if not setup.script or not setup.peer.strip("0"):
-        # A job without a script or a real peer id runs directly in the user's own folders. Nothing
-        # had to be sent, so advice about sending files would be wrong.
+        # A plain `python job.py` uses no peer, so its peer id is all zeros. Such a job runs
+        # directly in the user's own folders, as does a job that has no script path. Nothing had to
+        # be sent, so advice about sending files would be wrong.
         return
     for found in _chain(error):
         notes = getattr(found, "__notes__", ())

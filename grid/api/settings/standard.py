@@ -156,8 +156,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
                 [paths.portable(part) for part in re.split(f"({os.pathsep})", piece)]
                 for piece in pieces
             ]
-            # Rejoin the parts if none is a portable path. Otherwise a secret could be split between
-            # parts, and the pickler hides a secret only if it is whole (see `paths.set_sealed`).
+            # Rejoin the parts if none is a portable path. The text may contain the value of one of
+            # the job's secret environment variables. The pickler keeps such a value out of pickles,
+            # but only if the value is not split between parts (see `paths.set_sealed`).
             parts = [
                 ["".join(each)] if all(type(part) is str for part in each) else each
                 for each in parts

@@ -46,7 +46,8 @@ from grid.data.sql.table import Table
 from grid.data.sql.text import tokens
 
 THREADS_BYTES_MAX = 1 << 30
-"""Without a grid, a query with at most this much Parquet input runs in one task's threads.
+"""If the script uses only this machine, a query with at most this much Parquet input runs in one
+task's threads.
 
 Larger queries run in stages even on one machine, so that a join holds only one partition in memory
 at a time.
@@ -68,7 +69,8 @@ def sql(text: str, /, **tables: Any) -> Result:
     Each keyword argument in `tables` defines one table. Its value can be:
 
     - the path of a file or folder, a glob pattern, a `grid.File`, or a list of these. The files can
-      be Parquet, CSV, TSV, JSON or Arrow, on this machine or in `grid://`;
+      be Parquet, CSV, TSV, JSON or Arrow, on this machine or in the grid's shared file system
+      (`grid://`);
     - the path of a Delta or Iceberg table;
     - a database table, written as `FILE.db/TABLE` for SQLite or
       `postgresql://USER@HOST/DATABASE/TABLE` for PostgreSQL;
@@ -286,7 +288,8 @@ def _run_stages(
 def _output(stage: Stage, results: list[list[list[Piece]]]) -> list[list[Piece]]:
     """Regroup the results of a stage's tasks into one list of pieces for each partition.
 
-    Raises SqlError if the stage checks a scalar subquery and has more than one row.
+    A subquery that is used as a value must return at most one row. Raises SqlError if the stage
+    runs such a subquery and has produced more rows.
     """
     if stage.shuffles:
         return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]

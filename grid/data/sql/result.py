@@ -80,8 +80,8 @@ class Result:
     def write(self, path: str | os.PathLike[str], format: str | None = None) -> None:
         """Write all rows to one file, without holding them all in memory.
 
-        `path` is a local path or a `grid://` URL. If it ends in `.gz`, `.bz2`, `.xz`, `.zst` or
-        `.lz4`, the file is compressed.
+        `path` is a local path, or a `grid://` URL in the grid's shared file system. If `path` ends
+        in `.gz`, `.bz2`, `.xz`, `.zst` or `.lz4`, the file is compressed.
 
         `format` is "parquet", "arrow", "csv", "tsv", "json" (one object per line) or "table"
         (aligned text). By default the file's suffix selects the format, and an unknown suffix means

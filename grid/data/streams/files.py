@@ -152,8 +152,9 @@ def _read_all(
     records: dict[Hashable, list[bytes]] = {}
     behind: list[Hashable] = []
     # The first read returns no lines and only records which files exist. Its result is therefore
-    # small enough to be kept in the job's replicated log. A restarted script gets that recorded
-    # result. It thus begins with the same files, even if they have been rotated since.
+    # small enough to be kept in the job's replicated log. If the script's machine fails, the script
+    # is restarted on another machine and gets that recorded result. The stream thus begins with the
+    # same files, even if they have been rotated since.
     room = 0 if before is None else BATCH_BYTES
     for path, offset in offsets.items():
         status = listed[path]

@@ -37,8 +37,8 @@ MET_MAX: Final = 2_048
 least recently is dropped first.
 """
 SAVE_S: Final = 10.0
-"""The delay before changes are saved. It batches the writes, since the leader of a job may connect
-to hundreds of machines at once.
+"""The delay before changes are saved. It batches the writes, since the peer that runs a job's
+script may connect to hundreds of machines at once.
 """
 MEET_S: Final = 5.0
 """The time limit for connecting to all running machines. It is short because a user is waiting."""

@@ -48,7 +48,9 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 STARTABLE: Final = "startable"
-"""The key of a note in the log. It is YES once a machine has been able to start the job."""
+"""The key of a note in the log. The note's value is `YES` once a machine has been able to start the
+job.
+"""
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
@@ -274,8 +276,8 @@ class ReplicatedRun(JobRun):
         """Queue a helper's message until the job's workspace is ready."""
         if isinstance(message, Claims) and message.blocked:
             self._note_complaint(peer, message.blocked)
-        # Claims and Completed are dropped while the job waits. Helpers keep resending them, so they
-        # would pile up in the queue.
+        # `Claims` and `Completed` messages are dropped while the job waits. Helpers keep resending
+        # them, so they would pile up in the queue.
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 

@@ -90,9 +90,9 @@ class RaftBase:
         self.log = RaftLog(durable)
         """The log (stored, except for entries that the snapshot already covers)."""
         self.commit = self.log.snapshot.index
-        """The index of the last committed entry. It only grows, and snapshot.index ≤ commit ≤
-        last_index. All entries up to it have been passed to the caller in a Commit or ApplySnapshot
-        effect.
+        """The index of the last committed entry. It only grows, and `snapshot.index ≤ commit ≤
+        last_index`. All entries up to it have been passed to the caller in a `Commit` or
+        `ApplySnapshot` effect.
         """
         self.election_due_s = math.inf
         self.leader_heard_s = -math.inf
@@ -141,7 +141,7 @@ class RaftBase:
         self._emit(Send(point, to, message))
 
     def _taken(self) -> list[Effect]:
-        """Return and clear the collected effects, adding a WakeAt if the next deadline changed."""
+        """Return and clear the collected effects. Add a `WakeAt` if the next deadline changed."""
         self._persist_hard()
         due_s = self._due_s()
         if due_s != self._wake_s:

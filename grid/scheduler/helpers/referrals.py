@@ -20,7 +20,8 @@ from grid.protocol import limits
 
 FAVOUR_MAX: Final = 64.0
 """A peer prefers some holders even if all have equally many tasks. This is the largest factor of
-that preference. With this value and 100 holders, a peer mostly asks the same ten.
+that preference. With this value, `_favour` gives about one holder in ten a factor above 8, and half
+of the holders a factor below 2. Among 100 holders, a peer therefore mostly asks the same ten.
 """
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1

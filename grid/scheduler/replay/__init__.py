@@ -35,5 +35,5 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 - `calls.py` finds a recorded call by its key.
 - `order.py` delivers results in their recorded order.
 - `output.py` suppresses the output that was already shown.
-- `files.py` records and replays the script's requests to grid://.
+- `files.py` records and replays the script's requests to the grid's shared file system.
 """

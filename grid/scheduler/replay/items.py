@@ -40,7 +40,11 @@ class NotItemsError(ValueError):
 
 
 def kind_of(data: bytes) -> int:
-    """Return the segment's kind (ONE, MANY or CALL), or -1 if the bytes are not a segment."""
+    """Return the segment's kind, or -1 if the bytes are not a segment.
+
+    The kind says whether each item is one argument (`ONE`), a tuple of arguments (`MANY`), or a
+    pair of `args` and `kwargs` (`CALL`).
+    """
     return data[len(MAGIC)] if len(data) >= HEAD.size and data.startswith(MAGIC) else -1
 
 

@@ -63,7 +63,11 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
 
 
 def count_independent_owners(chains: Iterable[Chain], trusted_owner: bytes) -> int:
-    """Return how many independent votes the machines with these certificate chains would have."""
+    """Return how many independent owners the machines with these certificate chains have.
+
+    `--verify` needs different owners to agree on a result. `Owners` decides which machines count as
+    one owner.
+    """
     owners = Owners({trusted_owner})
     return len({owners.of(chain) for chain in chains})
 

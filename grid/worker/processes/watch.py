@@ -76,7 +76,9 @@ AVAILABLE_SHARE_MIN: Final = 0.03
 killed. By then, killing single workers has evidently not helped.
 """
 OVERHEAD_BYTES: Final = 256 << 20
-"""The memory that a job gets on top of the configured limit, for its fork server and its script."""
+"""The memory that a job gets on top of the configured limit, for its script and for the process
+that forks its workers.
+"""
 PEER_BYTES: Final = 512 << 20
 """A job is allowed to make the daemon's own memory grow by this much, plus half of the job's memory
 limit.
@@ -147,7 +149,7 @@ def take_limits(limits: Limits) -> Limits:
 
 
 class Watched(Protocol):
-    """The processes of one job, which run in one or two sandboxes."""
+    """The processes of one job. They share one sandbox, except that GPU workers get a second."""
 
     @property
     def pids(self) -> Sequence[int]:

@@ -6,8 +6,8 @@ tables (Delta, Iceberg) become lists of Parquet files directly. Database tables 
 that only the necessary data is fetched:
 
 1. A task fetches the table's columns.
-2. A task plans the query with an empty table in place of the database table. It derives a SELECT
-   statement.
+2. A task plans the query with an empty table in place of the database table. From the plan, it
+   derives a SELECT statement that fetches only the needed data.
 3. A task runs that statement and stores the rows.
 """
 
@@ -191,5 +191,8 @@ def _lake_files(place: Place) -> dict[str, grid.File]:
 
 
 def list_table(url: str) -> dict[str, grid.File]:
-    """Return the files below a `grid://` folder by their relative paths. This runs as a task."""
+    """Return the files below the folder `url`, by their relative paths. This runs as a task.
+
+    The folder is in `grid://`, the file system that the grid's machines share.
+    """
     return {os.path.relpath(fs.normal(file.url), fs.normal(url)): file for file in grid.files(url)}
