@@ -94,9 +94,16 @@ print(*(file.read_text() for file in grid.map(make, ["scratch.out", "wanted.out"
 
 
 def test_reading_what_was_discarded_is_an_error(one: Peer) -> None:
-    done = one.job(
-        "import grid\nref = grid.submit(grid.put, 'x').result()\ngrid.discard(ref)\ngrid.submit(len, ref).result()"
-    )
+    """The script runs under plain Python. A submitted job also flushes its blobs to the disk in the
+    background, and a blob that is discarded during its flush stays readable until it is evicted.
+    """
+    script = """
+import grid
+ref = grid.submit(grid.put, 'x').result()
+grid.discard(ref)
+grid.submit(len, ref).result()
+"""
+    done = one._command([sys.executable, one.script(script)]).finish()
     assert done.status == 1
     assert "was given to grid.discard" in done.err
 
