@@ -224,7 +224,8 @@ def fsck(
         bool,
         typer.Option(
             "--accept-loss",
-            help="Stop waiting for permanently lost machines that stored the list of files.",
+            help="Use this if most machines that kept the list of files in grid:// are lost for "
+            "good. The list on the remaining machines then becomes the valid one.",
         ),
     ] = False,
     json: Json = False,

@@ -150,8 +150,8 @@ def pack(
     if collector.absolute_folders:
         places = ", ".join(collector.absolute_folders)
         home = (
-            "files in a sandbox's /tmp or ~ are downloaded to grid-outside/; "
-            "other files are downloaded only if they are written to a relative path"
+            "to get a file back, have the job write it to a relative path. "
+            "Files that it writes in its sandbox's /tmp or ~ are returned in grid-outside/"
         )
         notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}

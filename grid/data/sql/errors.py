@@ -85,7 +85,8 @@ def explained(error: BaseException, text: str) -> SqlError:
         return at_word(f"no table is named {found[1]}. {how}", text, found[1].partition(".")[0])
     if found := re.search(r"Function '(\w+)' (?:requires|expects) .*? but received String", said):
         how = (
-            "Convert it: try_cast(x AS DOUBLE), or with decimal commas replace(x, ',', '.')::DOUBLE"
+            "Convert the text with try_cast(x AS DOUBLE). "
+            "If it has decimal commas, write replace(x, ',', '.')::DOUBLE"
         )
         return at_word(f"{found[1]} can't take text. {how}", text, found[1])
     if re.search(
