@@ -3,9 +3,9 @@
 A DHT node answers only members of its grid, so each side must first verify the other's certificate
 chain. `dht.kademlia.protocol` starts an introduction when either side does not know the other.
 
-- An address at which the peer has not yet answered first gets one small datagram, the probe.
-  Without the probe, a member could report a false address and make this peer send large datagrams
-  to a third party.
+- If the other peer has not yet answered at its address, we begin with one small datagram, the
+  probe. Without the probe, a member could report a false address and make this peer send large
+  datagrams to a third party.
 - A chain is sent root first, a few certificates in each datagram, so that the receiver can verify
   each certificate on arrival.
 - Concurrent tasks that need the same peer share one introduction.

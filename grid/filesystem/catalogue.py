@@ -24,9 +24,9 @@ Side 1 removes a, while side 2 writes b. Side 1 has seen the dot of a but not th
 merged catalogue contains only b.
 
 A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
-incoming file goes to `lost+found`. A peer with only the worker role is less trusted and could
-invent a history. A merge of such a peer's catalogue is therefore not allowed to destroy files. Any
-file that would be removed or replaced goes to `lost+found` too.
+incoming file goes to `lost+found`. A peer with only the worker role may run tasks but not submit
+jobs. It is less trusted and could invent a history. A merge of such a peer's catalogue is therefore
+not allowed to destroy files. Any file that would be removed or replaced goes to `lost+found` too.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ microseconds.
 RECEIVE_BYTES = 64 << 10
 UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
 """The errors that mean that nothing can be sent to the client. Either the client has disconnected,
-or another trio task is rejecting it at that moment.
+or another trio task is using the socket to tell the client that it broke the protocol.
 """
 
 Handler = Callable[["Call"], Awaitable[Any]]

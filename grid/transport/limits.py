@@ -35,8 +35,9 @@ MESSAGE_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 blob.
 """
 RECORD_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 1024
-"""The maximum amount of plaintext in one encrypted record. Noise's own limit of 65,535 bytes would
-take 16 times as many calls to the cipher.
+"""The maximum amount of plaintext in one encrypted record. Connections are encrypted with the Noise
+protocol, whose own limit is 65,535 bytes. With that limit, 1 MiB would take about 16 calls to the
+cipher instead of one.
 """
 WRITE_BYTES_TARGET: Final = 64 << 10
 """Small messages are combined into one write to the socket until they reach this size."""

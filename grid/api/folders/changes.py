@@ -531,9 +531,9 @@ class Arrivals:
         """Raise GridError if the file has changed since the version that this `EDIT` started from.
 
         Two tasks may create the same new file with identical contents, for example a cache. That
-        only causes a warning. If the file existed before the tasks ran, they conflict even if they
-        produce identical contents. Each task has added something, and one of the additions would be
-        lost.
+        only causes a warning. If the file existed before the tasks ran, the tasks conflict even if
+        they produce identical contents. For example, both may have raised a counter from 5 to 6,
+        and one of the two increments would be lost.
         """
         path = path_of(self._root, change.name)
         now = digest(path) if state_of(path) else b""

@@ -30,8 +30,8 @@ CAPTURED_BYTES_WARN = 10 << 20
 pickle.
 """
 FUNCTIONS_MAX = 1024
-"""The maximum number of pickled functions that a session remembers. A remembered function need not
-be sent again.
+"""The maximum number of pickled functions that a session (one process's connection to the peer)
+remembers. A remembered function need not be sent again.
 """
 NAME_CHARS_MAX = 1_000
 STORED = b"stored "

@@ -130,7 +130,8 @@ class Stage(open_stages.Stage):
             cuts, count = self._cuts, writer.count
             while cuts and count >= cuts[0]:
                 count -= cuts.popleft()
-            # This segment is shorter than the recorded one, so the next segment takes the rest.
+            # If this segment ended inside a segment of the earlier run, the next segment gets the
+            # remaining tasks of that earlier segment.
             if cuts:
                 cuts[0] -= count
 

@@ -79,7 +79,8 @@ class Commands:
     # ---- submitting ----
 
     async def submit(self, call: Call) -> Any:
-        """Create a job from a packed script, and stream its output until it ends.
+        """Create a job from the script and files that `grid submit` has prepared, and stream the
+        job's output until it ends.
 
         If the parameter "detach" is set, don't stream. Return as soon as another machine could take
         the job over, so that the user may switch this machine off. If no other machine can, warn

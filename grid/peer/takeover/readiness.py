@@ -129,8 +129,9 @@ class Readiness:
         log.warning("job %s can't start here: %s", job.hex()[:8], reason)
         record = self._record(job)
         record.answer = unable(reason)
-        # A successful trial doesn't reset the pause. Otherwise a fault that occurs only in a real
-        # start would send the job back and forth between two machines at full speed.
+        # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
+        # not in a trial. Two machines with that fault would each pass the trial, fail to start the
+        # job, and hand it to the other. The growing pause slows that cycle down.
         record.pause_s = min(max(2 * record.pause_s, RETRY_S_MIN), RETRY_S_MAX)
         record.retry_at_s = trio.current_time() + record.pause_s
 

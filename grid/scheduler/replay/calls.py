@@ -2,8 +2,8 @@
 
 If the machine that runs a script fails, another machine runs the script again. The script may then
 submit its calls in a different order. `matching.py` uses this module to find their recorded results
-anyway. Two calls are equal if they share a *key*, which is a hash of the call's pickled arguments
-(`items.py`).
+anyway. Two calls are equal if they share a *key*, which is a hash of the call's pickled arguments.
+A call can have two keys, for a reason that `items.py` explains.
 
 The job's log stores arguments in *segments*, each of which holds consecutive calls. If a segment
 has only one call, the segment's digest (its hash) is the key. Otherwise the keys must be computed

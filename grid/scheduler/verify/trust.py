@@ -1,9 +1,9 @@
 """Tracks how far each peer is trusted in a job with `--verify`.
 
 The scheme follows BOINC's adaptive replication. All results of a peer are checked until it has
-returned enough valid ones in a row (the mode's `probation`). After that, only a sample is checked.
-Every job starts without any trust, so a peer can't earn trust in a harmless job and abuse it in an
-important one.
+returned enough valid ones in a row. That number is `Mode.probation`, where the `Mode` holds the
+rules that the user chose with `--verify`. After that, only a sample is checked. Every job starts
+without any trust, so a peer can't earn trust in a harmless job and abuse it in an important one.
 
 This module does no I/O.
 """
@@ -25,9 +25,10 @@ class Trust(msgspec.Struct, array_like=True):
     streaks: dict[PeerId, int] = {}
     """The number of consecutive valid results of each peer, capped at the mode's `probation`.
 
-    If a peer's result differs from other peers' results for no convincing reason, the peer's count
-    is set to `probation - TRUST_RESULTS`. The peer then needs `TRUST_RESULTS` more valid results to
-    be trusted again.
+    When a peer's result differs from other peers' results, `ruling.py` looks for an innocent cause,
+    such as a task that reads the clock. If it finds none, or only an inconclusive one (see
+    `DOUBTS`), the peer's count is set to `probation - TRUST_RESULTS`. The peer then needs
+    `TRUST_RESULTS` more valid results to be trusted again.
     """
     watched: dict[int, list[PeerId]] = {}
     """For each stage, the peers whose further results in that stage are all checked. A stage is the

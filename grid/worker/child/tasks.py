@@ -280,7 +280,8 @@ class TaskLoop:
 class _TaskSession(Session):
     """The session through which tasks make grid calls of their own.
 
-    It reads the current task from the progress cell, which saves an assignment for every task.
+    It reads the current task's index from the progress cell. The hot loop therefore doesn't have to
+    set the attribute `task` before every task.
     """
 
     def __init__(self, cell: memoryview, cleanup_reasons: list[str], *args: Any) -> None:

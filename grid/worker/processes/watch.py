@@ -394,8 +394,9 @@ class Watch:
             # would count all of the user's processes against the limit, and not only the job's. We
             # therefore set no limits on `roots`.
             if pid not in roots:
-                # The limit on file size also applies to memfds, so it must allow for the memory
-                # limit.
+                # The limit on file size also applies to memfds, which are files in memory. A job
+                # may use all of its memory for one memfd, so the limit on file size must be at
+                # least the memory limit.
                 kernel.restrict(pid, max(self._disk_max, self._memory_max), self._threads_max + 16)
         if self._cgroup is not None:
             self._cgroup.add(pids)
