@@ -41,7 +41,12 @@ ANYBODY = bytes(ID_BYTES)
 """The receiver id in a `PROBE`, which any peer accepts."""
 HEAD_BYTES = len(MAGIC) + 1 + KEY_BYTES + SIGNATURE_BYTES
 ENVELOPE_BYTES = HEAD_BYTES + 1 + 1 + (2 + ID_LENGTH) + (2 + ID_BYTES) + (2 + TOKEN_BYTES) + 3
-"""The maximum size of a datagram, not counting its body."""
+"""The maximum size of a datagram, not counting its body.
+
+The terms after `HEAD_BYTES` are the msgpack encoding of a `Packet`. The array's header and `kind`
+take one byte each. `id`, `to` and `token` each have a header of two bytes, and `body` has a header
+of up to three.
+"""
 BODY_BYTES_MAX = DATAGRAM_BYTES_MAX - ENVELOPE_BYTES
 
 Bytes8 = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]

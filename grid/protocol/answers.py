@@ -32,7 +32,8 @@ Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 VALUES_MAX: Final = 1_000_000
 """The maximum number of JSON values in one answer, which is enough for a job with 100,000 stages. A
-limit is needed because three bytes of JSON may take eighty bytes of memory once they are parsed.
+limit is needed because parsing inflates JSON. For example, the three bytes `{},` become an empty
+dict in a list, which takes up to eighty bytes of memory.
 """
 DEPTH_MAX: Final = 8
 """The deepest nesting of lists and objects in an answer."""

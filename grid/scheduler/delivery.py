@@ -1,4 +1,4 @@
-"""Decides when the results of a stage are sent to the process that is waiting for them.
+"""Decides when the results of a stage are sent to the *reader*, the process that waits for them.
 
 A *stage* is the set of tasks of one `map`, or the submitted calls of one function. The peer that
 runs the job's script keeps one `Delivery` for each stage (see `producer.py`). An ordered stage

@@ -12,7 +12,7 @@ no log, and exists only on this peer.
 
 - Whatever goes wrong, the job gets exactly one outcome, and that outcome is on disk before it is
   reported. A run that has lost the leadership writes no outcome, because the next leader will.
-- The script writes its output to pipes of this peer, so the user sees exactly the output that is
+- This peer reads the script's output from pipes and stores it. The user sees only output that is
   stored.
 """
 

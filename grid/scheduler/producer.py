@@ -77,7 +77,7 @@ class Producer:
         self._result_bytes = 0
         self.closed = False
 
-    # ---- from the child ----
+    # ---- from the process ----
 
     def handle(self, message: wire.Message, body: Payload) -> None:
         """Handle a frame from the process. Raises RefusedError if it breaks the protocol."""
@@ -270,7 +270,7 @@ class Producer:
         if not self._throttled:
             self._scheduler.throttled.pop(self, None)
 
-    # ---- to the child ----
+    # ---- to the process ----
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
         """Take the outcome of tasks [lo, hi), and send it when order and flow control allow."""

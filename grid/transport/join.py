@@ -62,7 +62,8 @@ async def join(
     the signed membership statements that the admitting member sent.
 
     Each address can take up to `CONNECT_S` to connect, `HANDSHAKE_S` for the handshake and
-    `ADMIT_S` to answer. Overloaded members are retried for up to `JOIN_AGAIN_S`.
+    `ADMIT_S` to answer. Overloaded members are retried for up to `JOIN_AGAIN_S`. These limits are
+    defined in `grid.transport.limits`.
     """
     if invite.expires_s <= now_s:
         raise JoinError(

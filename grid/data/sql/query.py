@@ -85,8 +85,8 @@ def sql(text: str, /, **tables: Any) -> Result:
     for frugal in (False, True):
         try:
             return _run(text, found, frugal)
-        # Rust aborts the process when an allocation fails, so a dead worker may also have run out
-        # of memory.
+        # DataFusion is written in Rust, which aborts the process when an allocation fails. A dead
+        # worker may therefore also have run out of memory.
         except (MemoryError, grid.WorkerDied) as error:
             cause = error
     what = (

@@ -50,7 +50,8 @@ fetch each file.
 _DROPS_UNMATCHED = (plan.INNER, plan.LEFT, plan.LEFT_SEMI, plan.LEFT_ANTI, plan.RIGHT_SEMI)
 """The join types in which a right row without a match has no effect on the result."""
 _EXACT_TYPES = (*range(3, 11), 14, 17, 32)
-"""The key types that can be filtered: integers, strings and dates, as numbered in `ArrowType`.
+"""The key types that can be filtered: integers, strings and dates. The numbers are field numbers of
+`ArrowType`, the protobuf message with which DataFusion describes a column's type.
 
 Floats are excluded, because grouping and joining may disagree about which floats are equal.
 """

@@ -1,4 +1,6 @@
-"""The Kafka source of `grid.windows`. Each read is a task that uses the package confluent-kafka.
+"""The Kafka source of `grid.windows`, which aggregates a stream's records by time window.
+
+Each read is a task that uses the package confluent-kafka.
 
 The offsets are never committed to the broker. They are saved in the job's checkpoint together with
 the aggregates of the unfinished time windows. After a failure, the offsets therefore always match

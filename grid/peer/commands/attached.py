@@ -58,9 +58,9 @@ class AttachedJob(JobRun):
             place.runner.start_worker()
         driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
         nursery.start_soon(driver.write)
-        # For an attached driver, the field `base_snapshot` of the setup message does not hold a
-        # snapshot. It holds the path of the job's working folder, relative to the root of the job's
-        # files.
+        # The field `base_snapshot` of the setup message normally names the folder with the job's
+        # submitted files. For an attached driver, it holds the path of the job's working folder
+        # instead, relative to the root of the job's files.
         name = place.setup.workdir.removeprefix(place.setup.code).strip("/")
         driver.post(
             msgspec.structs.replace(

@@ -54,7 +54,8 @@ class IdlePeers:
     def pause_ms(self) -> int:
         """The pause that each idle peer should make between its requests.
 
-        It keeps the total request rate of all idle peers within `THIEVES_PER_S_MAX`.
+        With this pause, all idle peers together send at most `limits.THIEVES_PER_S_MAX` requests
+        per second.
         """
         return 1000 * len(self._seeking) // limits.THIEVES_PER_S_MAX
 

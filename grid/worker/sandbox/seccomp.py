@@ -97,7 +97,8 @@ def _rules(shares: bool) -> Iterator[tuple[str, int, list[_If]]]:
 
     A rule matches if all its conditions hold. The first matching rule determines the call's error.
     """
-    # A setuid or setgid program in a shared folder would give any user the daemon's rights.
+    # A job's files belong to the user who runs the daemon. If a job left a setuid or setgid program
+    # in a folder that other users can read, they could run it with the daemon's rights.
     bits = _SETUID | (_SETGID if shares else 0)
     for name, flags in (("openat", 2), ("open", 1)):
         yield name, errno.EPERM, [_If(flags, _ANY_BIT, _CREATES), _If(flags + 1, _ANY_BIT, bits)]

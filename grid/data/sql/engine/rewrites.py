@@ -134,8 +134,9 @@ def _set_comparisons(
 
     There are two bugs:
 
-    1. `x IN (subquery)` may be null rather than false, which matters under a NOT, for example.
-       DataFusion gets this right only if it plans an anti join on a single key. In other cases we
+    1. DataFusion mishandles nulls in `x IN (subquery)`. In SQL, this condition can be null as well
+       as true or false. The difference between null and false matters under a NOT, for example.
+       DataFusion gets it right only if it plans an anti join on a single key. In other cases we
        write `= ANY` or `<> ALL`, which are slower but handle nulls correctly.
     2. In `x = ANY (SELECT x ...)`, DataFusion mistakes the left `x` for the subquery's column. We
        therefore rename the subquery's column. A correlated subquery can't be planned after that
@@ -243,9 +244,10 @@ def _padded_constants(
     A column qualifies if it might be constant before the join. The query must also sort, window or
     group by it after the join.
 
-    The function walks down the logical `plan`, from the final operator towards the tables. `keys`
-    has the words in all sorts, windows and groups above the current operator. `padded` has those
-    keys that an outer join above the current operator can fill with nulls.
+    The function walks down the logical `plan`, from the final operator towards the tables. Unlike
+    elsewhere in this file, `keys` holds column names. It includes every column that an operator
+    above the current one sorts, windows or groups by. `padded` has those keys that an outer join
+    above the current operator can fill with nulls.
 
     A column may be constant if it is assigned a literal or compared with a literal. Even `<` and
     `>` count, because DataFusion knows each file's minimum and maximum, and may deduce that only
