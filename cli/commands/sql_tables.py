@@ -68,8 +68,9 @@ class Tables:
             raise UsageError(str(error)) from None
         here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
         self.options = {"network": "postgresql" in kinds, "here": here}
-        """The job's options. "here" makes the job's script run on this machine, because other
-        machines may lack access to the database or its password.
+        """The job's options. The option `here` makes the job's script run on this machine. It is
+        set for a PostgreSQL table, because other machines may lack access to the database or its
+        password.
         """
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():

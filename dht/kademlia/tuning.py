@@ -17,7 +17,8 @@ class Tuning:
     """A contact (a peer in the routing table) is not pinged if it was heard from within this time.
 
     A contact is removed after three unanswered requests in a row. Each takes at least 0.7 s to time
-    out. With the default waits and pauses, a dead peer is removed after 5 to 9 s in all.
+    out. With the defaults, a dead peer is removed after 5 to 9 s. That time consists of the wait
+    for its next ping, the three timeouts, and one pause of `second_miss_after_s`.
     """
     pings_per_s: float = 7.0
     """The ping rate of a node with up to 20 contacts. Each contact is then pinged about every 3 s,

@@ -373,7 +373,8 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
                 or _is_copy(session, file)
             ):
                 found[str(file)] = file
-    # After `grid.connect`, tasks run in a different folder, so each file keeps its absolute path.
+    # After `grid.connect`, tasks don't run in this process's working folder. A relative path would
+    # not work there, so each `File` also records its absolute path.
     if session is not None and unsent_messages.is_session(session.setup):
         found = {
             text: File(text, file.size, "", os.path.abspath(file)) for text, file in found.items()

@@ -1,10 +1,10 @@
 """Signs and verifies the definitions of SQL views, which are files in `grid://views/`, a folder of
 the grid's shared file system.
 
-A view can name a database server, and a peer that uses the view sends a password to that server. A
-forged view could therefore steal the password. To prevent this, the peer on which a user defines a
-view signs the view's path and content. A peer that uses the view verifies the signature, so neither
-a job nor a peer that stores the file system can forge a view.
+A view can name a database server, and a peer that uses the view sends a database password to that
+server. A forged view could therefore steal the password. To prevent this, the peer on which a user
+defines a view signs the view's path and content. A peer that uses the view verifies the signature,
+so neither a job nor a peer that stores the file system can forge a view.
 
 A signature stays valid after its author has left the grid. This module does no I/O.
 """

@@ -37,7 +37,8 @@ from dht.core.identity import PeerId
 
 COPY_BYTES_PER_S: Final = 100e6
 """The copy speed of a gigabit network. We assume this speed unless we measure a lower one. A result
-that was computed faster than it can be copied gets no second copy.
+that was computed faster than it can be copied gets no second copy, because computing it again is
+cheaper.
 """
 MEASURED_BYTES_MIN: Final = 64 << 10
 """The smallest transfer that is used to measure the copy speed. The duration of a smaller one

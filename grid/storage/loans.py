@@ -50,6 +50,7 @@ class Loans:
     Adding or removing a link changes a file's ctime. The grid's shared file system, `grid://`,
     keeps its data in blobs too, and takes a changed ctime as a sign of damage. After each change,
     `relinked` is therefore called with the blob's name and the old and new ctime in nanoseconds.
+    That call tells the file system that the change was harmless.
     """
 
     def __init__(self, folder: Path, relinked: Callable[[bytes, int, int], None]) -> None:
@@ -143,7 +144,8 @@ class Loans:
         for _ in range(min(count, len(self._loans))):
             blob, loan = next(iter(self._loans.items()))
             self._loans.move_to_end(blob)
-            # A loan with named links is kept, because the script may still use those paths.
+            # A loan with extra links from `Loans.name` is kept, because the script may still use
+            # those paths.
             if not loan.names and not loan.source.exists():
                 self.end(blob)
 

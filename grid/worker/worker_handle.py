@@ -91,9 +91,9 @@ class WorkerHandle:
     def post(self, message: wire.ToChild, body: bytes = b"") -> None:
         """Send a message to the worker without waiting.
 
-        The send buffer stays small for two reasons. A worker has only a few bundles at a time. Its
-        tasks may also make grid calls, but flow control limits how many results the worker receives
-        at once.
+        The send buffer stays small for two reasons. First, a worker has only a few bundles at a
+        time. Second, if its tasks make grid calls, flow control limits how many of those calls'
+        results the worker receives at once.
         """
         try:
             self.child.post(message, body)
@@ -241,9 +241,9 @@ class WorkerHandle:
         """
         if (bundle.number, index) == self._first_task:
             return False
-        # The kernel refuses an allocation only if the task declares a memory limit. Python code
-        # then raises an error, but C code often crashes. If a task with a limit crashes, the cause
-        # may therefore be leaked memory.
+        # The kernel refuses an allocation only if the task declares a memory limit. After such a
+        # refusal, Python code raises an error, but C code often crashes. If a task with a limit
+        # crashes, the cause may therefore be leaked memory.
         if failure is not None:
             is_refusal = (
                 failure.type_name.endswith("MemoryError")

@@ -2,7 +2,8 @@
 
 When a task leaves a file in these folders, `private.py` returns the file to the user. Scratch files
 should not be returned, however. All workers of a sandbox share the folders, and the kernel doesn't
-say which process wrote a file. This module therefore patches Python's file and subprocess
+say which process wrote a file. One worker could thus return a scratch file that another worker's
+task is about to remove. To prevent that, this module patches Python's file and subprocess
 functions. The patches mark a path as *held* by the running task. Other workers don't return a held
 path to the user. The patches also record deliberate removals.
 """

@@ -73,8 +73,9 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
     """Yield futures like `concurrent.futures.as_completed`, strictly in the order of completion.
 
     The standard function is used if any future is not the grid's. It is also used if a future has
-    `waits_in_session` set. The waiting thread may then have to read that future's result from the
-    grid's connection. This function only sleeps on a plain queue, so the thread might never wake.
+    `waits_in_session` set. That flag means that there may be no other thread to read the future's
+    result from the grid's connection, so the waiting thread must do it. This function only sleeps
+    on a plain queue, so the thread might never wake.
     """
     futures = set(fs)
     if not all(

@@ -73,7 +73,7 @@ SINGLE = 3
 """The mode of an aggregate that computes its groups in one step, without partial results."""
 
 # The remaining constants are field numbers. Unless a docstring explains it, a constant's name
-# starts with the protobuf message that contains the field.
+# starts with a short name for the protobuf message that contains the field.
 JOIN_KEYS, JOIN_TYPE, JOIN_IS_PARTITIONED, JOIN_NULL_EQUALITY, JOIN_IS_NULL_AWARE = 3, 4, 6, 7, 10
 LOOP_JOIN_TYPE = 3
 KEPT_COLUMNS = 9

@@ -14,7 +14,8 @@ The cuts follow these rules:
   input.
 - Rows that several tasks read are computed once, in a stage of their own. Otherwise `random()`, or
   a LIMIT without an order, could give each task different rows.
-- A stage whose partitions depend on shared state runs in one task.
+- A stage runs in one task if its partitions can't be computed in separate processes (see
+  `Node.is_separable`).
 """
 
 from __future__ import annotations

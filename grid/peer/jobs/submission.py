@@ -47,8 +47,8 @@ if TYPE_CHECKING:
 
 CANDIDATES_ASKED: Final = 2
 """The desired number of candidates for each replica of the job's log. A candidate is a connected
-peer that may run the job. If there are too few, this peer connects to more. Among the candidates,
-the peers that have been running longest are preferred.
+peer that may run the job. If there are too few, this peer connects to more. The replicas preferably
+go to the candidates that have been running longest.
 """
 CANDIDATES_S: Final = 0.5
 """The time that a submission waits for more connections if it has too few candidates."""

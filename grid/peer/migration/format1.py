@@ -15,9 +15,9 @@ hashes), and the output of jobs. These things differ:
 
 The next release, 871222d, had no migration and treated the jobs of format 1 as damaged. When a peer
 of that release first started, it marked each such job as failed. When the peer started again, it
-moved the job to the folder `aside/`. It also deleted the file `log` from those jobs' journals. This
-step therefore identifies every file's format by its content, also looks in `aside/`, and doesn't
-need the old logs.
+moved the job to the folder `aside/`. That release also deleted the file `log` from those jobs'
+journals. This step therefore identifies every file's format by its content, also looks in `aside/`,
+and doesn't need the old logs.
 """
 
 from __future__ import annotations

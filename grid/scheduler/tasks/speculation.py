@@ -7,13 +7,14 @@ idle slot then runs a copy of the task that has been late for longest.
 
 - A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
   than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
-  more, we can't tell which are running. They all become late when the peer finishes no task within
-  that time limit.
+  more, we can't tell which are running. They all become late when the peer finishes no task for
+  twice the median duration.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
   transfer may take longer than running the task again. The leader's own idle slots then run such
   tasks again, starting with those whose results would arrive last.
-- A task runs on at most two peers besides the leader. The leader may always start a third copy. The
-  reason is that both other peers may still be waiting for arguments that the leader already has.
+- A task runs on at most two peers besides the leader. Even if two peers have the task, the leader
+  may run a third copy itself. The reason is that both other peers may still be waiting for
+  arguments that the leader already has.
 - A task with side effects (`pure=False`) is never copied. Neither is a task that waits for other
   tasks that it has started.
 - The first result counts. Another peer may still be running the task. At its next heartbeat, that
@@ -94,8 +95,8 @@ class Speculator:
         self._slow: list[tuple[float, PeerId, TaskRange]] = []
         """The tasks that only the leader is allowed to copy. There are two kinds:
 
-        - Tasks whose results are slow to arrive. A copy on another peer would not help, because its
-          result would have to cross the same slow link.
+        - Tasks whose results are slow to arrive. A copy on another peer might not help, because its
+          result would also have to cross the network to reach the leader.
         - Late tasks that two peers other than the leader already hold.
         """
         self._stalled: set[PeerId] = set()

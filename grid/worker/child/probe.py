@@ -85,7 +85,7 @@ class Probe:
     """A wrapper around a task's function that records which varying inputs the function uses.
 
     After each call, `reads` holds the flags of those inputs. `common` lists the folders whose
-    contents are the same on all machines. The folders on `sys.path` are added to them.
+    contents are the same on all machines. The folders on `sys.path` count as common too.
     """
 
     _hooked = False
