@@ -62,12 +62,18 @@ async def publish_grant(node: Node, grant: Grant) -> int:
 
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """Search the DHT for the valid grant with this public key and these terms, or return None."""
+    """Search the DHT for an invite's valid grant, and return it or None.
+
+    `public` is the invite's public key. `terms` is the hash of what the invite allows, and must
+    equal `Grant.terms`.
+    """
     return _valid_grant(node, await node.lookup(invite_key(public), GRANT_KIND), public, terms)
 
 
 def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
-    """Return the valid grant with this public key and these terms from local storage, or None."""
+    """Return an invite's valid grant from local storage, or None. The arguments are those of
+    `find_grant`.
+    """
     return _valid_grant(node, node.held(invite_key(public), GRANT_KIND), public, terms)
 
 

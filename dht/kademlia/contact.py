@@ -4,7 +4,8 @@ A contact is another peer's public key and address. Its id is always computed fr
 peer cannot claim another id.
 
 A `PeerState` includes a round-trip time estimate. `dht.kademlia.rpc` derives its timeouts from
-these estimates. When the table of states is full, the least recently used one is evicted.
+these estimates. `PeerStates` keeps a limited number of states, and evicts the least recently used
+one when it is full.
 """
 
 from __future__ import annotations

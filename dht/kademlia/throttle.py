@@ -20,8 +20,8 @@ from dht.core.rates import Buckets, source_of
 from dht.network import Address
 
 MEMBER = (1_000.0, 4_000)
-"""The limit for a member at its known address. During one lookup, a member sends between 1 and 65
-requests to this peer.
+"""The limit for a member at its known address. During one lookup, a member sends this peer one
+request, and up to 64 more (`dht.kademlia.crawling.PAGES_MAX`) to fetch further records.
 """
 NEWCOMER = (10.0, 50)
 """The limit, per member, for requests that carry the member's key but lack a token or come from a

@@ -36,8 +36,9 @@ with a probability of about 1 in 100,000.
 """
 ONE_PLACE_MAX = 2 * REPLICAS
 """A node with more contacts than this also stores records in a second place, near the key's bitwise
-complement (see `dht.core.records.antipode`). With fewer contacts no second place is needed, because
-at least about half of all peers already store each record.
+complement (see `dht.core.records.antipode`). Hostile peers that surround the key then cannot hide
+its records. With fewer contacts no second place is needed, because at least about half of all peers
+already store each record.
 """
 SMALL_GRID = 20
 """A node with at most this many contacts pings each of them once in `Tuning.alive_for_s`."""

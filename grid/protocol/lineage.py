@@ -10,8 +10,8 @@ received a list of such signatures when it was itself enlisted. It appends the n
 gives the longer list to the new replica. This list is the new replica's lineage.
 
 **The invariant.** In a valid lineage, each entry's signer is either named in the spec or enlisted
-by an earlier entry. So every replica has a lineage, and no peer can get one without the signature
-of a replica. A lineage does not show that the peer is still a replica.
+by an earlier entry. A peer that the spec doesn't name therefore can't get a lineage without the
+signature of a replica. A lineage does not show that the peer is still a replica.
 
 **An example.** The spec names A, B and C. Leader A enlists D, whose lineage is (A enlists D). Later
 D becomes the leader and enlists E, whose lineage is (A enlists D, D enlists E). Any peer can check

@@ -1,8 +1,9 @@
 """`MapStage`, which sends the items of one `grid.map` to the peer and yields the results.
 
 The peer is the grid's daemon on this machine, and a stage is the set of tasks of one `map`. Three
-threads may use a stage at once. The feeder thread (`feed.py`) adds items. The session's reader
-thread stores results as they arrive. The caller iterates over `results()`, which unpickles them.
+threads may use a stage at once. The feeder thread (`feed.py`) adds items. The thread that reads the
+peer's messages stores results as they arrive. The caller iterates over `results()`, which unpickles
+them.
 
 Items are pickled into segments. A segment holds the arguments of consecutive tasks. Segments are
 sent in messages called pages. After a failure, the script may be run again, which is called a
@@ -382,7 +383,8 @@ class MapStage(Stage):
                 yield map(exceptions.throw, (exceptions.adopt(self.input_error),))
         except GeneratorExit:
             # The garbage collector can close this generator at any point, even while this thread
-            # holds a lock. We therefore leave the cancellation to the flusher's thread.
+            # holds a lock. We therefore leave the cancellation to `flush`, which a background
+            # thread will call soon.
             self._unwanted = True
             self.session.flusher.soon(self)
             raise

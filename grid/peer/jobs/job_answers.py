@@ -59,7 +59,8 @@ Reply: TypeAlias = tuple[Any, bytes]
 class ListQuestion(msgspec.Struct, frozen=True):
     """The parameters of the method "jobs", which lists jobs.
 
-    Older releases ignore these parameters, because those releases keep only recent jobs.
+    Older releases ignore these parameters. That loses nothing, because those releases keep only
+    recent jobs.
     """
 
     older: bool = False

@@ -87,8 +87,8 @@ class RosterSync:
         names.
 
         If `vouched` is true, statements are accepted even if their signer's membership has expired.
-        A pull sets it if the sending peer is allowed to invite members. Errors are logged and not
-        raised.
+        A new member needs this to learn old statements. A pull sets `vouched` only if the sending
+        peer is allowed to invite members. Errors are logged and not raised.
         """
         before, names = self.roster.digest, []
         try:

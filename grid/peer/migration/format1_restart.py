@@ -69,7 +69,8 @@ truncated BLAKE3 hash of the rest of the file.
 class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
     """The content of the file `replica` in an old journal.
 
-    Release 871222d deleted the file `log` of old journals, but left the file `replica`.
+    An earlier release (commit 871222d) deleted the file `log` of old journals, but left the file
+    `replica`.
     """
 
     job: bytes

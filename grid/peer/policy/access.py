@@ -5,9 +5,9 @@ in the certificate that it presented when it connected. Its *policy* says whethe
 whom it trusts, and whether it allows jobs to use the network. `Access` tracks both for every
 connected peer, and applies the rules of `grid.protocol.policy` to them.
 
-The router calls `Access.check` before it passes a message to a handler. A message whose type is not
-in `RULES` is refused. Conditions that depend on a job's state, such as whether the sender is the
-job's leader, are checked by the handlers.
+This peer calls `Access.check` before it passes an incoming message to a handler. A message whose
+type is not in `RULES` is refused. Conditions that depend on a job's state, such as whether the
+sender is the job's leader, are checked by the handlers.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Who(enum.Enum):
 
 
 RULES: Final[dict[type[messages.Message], Who]] = {
-    # Any member may forward the announcement of a job, because `open_spec` separately checks the
-    # role of the job's submitter.
+    # Any member may forward the announcement of a job, because `grid.protocol.job.open_spec`
+    # separately checks the role of the job's submitter.
     messages.Announcement: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,

@@ -144,7 +144,7 @@ class Helpers:
         request: Request | None = None,
         policy: HelperPolicy = ALLOW_ALL,
     ) -> None:
-        """Build the parts, and connect them to `scheduler`, which must not have any tasks yet.
+        """Set up the handling of helpers for `scheduler`, which must not have any tasks yet.
 
         `request` sends a message to a peer and returns its answer. Without it, the leader never
         takes queued tasks back from a helper.

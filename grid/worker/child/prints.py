@@ -138,7 +138,7 @@ class Prints:
             self._wrote()
 
     def _starting(self) -> None:
-        """Move the file's contents to memory before a subprocess starts.
+        """Move the stdout file's contents to memory before a subprocess starts.
 
         The subprocess might open /dev/stdout for writing, which would truncate the file.
         """
