@@ -91,7 +91,8 @@ def plan(
 
     Without `with_invited`, we rely on the recorded admissions to tell which machines used an
     invite. If `target` is the founder or joined before admissions were recorded, the records may be
-    incomplete, so no machine other than `target` is removed.
+    incomplete. An invited machine could then be mistaken for one without an invite, so no machine
+    other than `target` is removed.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {

@@ -16,7 +16,7 @@ from dht.core.records import KIND_CHARS_MAX, Record
 
 HOST_CHARS_MAX = 64
 """The length limit for a host in an answer. Such hosts are IP addresses. An IPv6 address with a
-zone is the longest, at 60 characters.
+zone is the longest: up to 45 characters, a "%", and an interface name of up to 15 characters.
 """
 CERTIFICATES_MAX = 6
 """The maximum number of certificates in one datagram. Each takes 163 bytes."""

@@ -125,8 +125,9 @@ class Confirmed(_Value, frozen=True, tag=7):
     """Marks a provisional catalogue as confirmed.
 
     A catalogue is provisional if a minority of its replicas kept changing it while the other
-    replicas were unreachable. This operation records that those unreachable replicas can no longer
-    form a majority, so they can't maintain a competing catalogue.
+    replicas were unreachable. This operation records that a majority of the old replicas' peers
+    answer again, and hold no competing catalogue. The other peers are too few to maintain one.
+    `keepers.py` has the exact rule.
     """
 
 

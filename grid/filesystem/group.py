@@ -2,9 +2,9 @@
 
 Users name these files with URLs that start with `grid://`. The catalogue is a replicated log. Up to
 five peers (machines) each hold one replica of it, and form a Raft group. Every peer's daemon has
-one `Group` object, which creates, loads and deletes the replica on that peer. On the leader, it
-also adds and removes the group's members. It bases its decisions on surveys, in which it asks all
-reachable peers for their status.
+one `Group` object, which creates, loads and deletes the replica on that peer. On the leader, the
+`Group` object also adds and removes members. The object bases its decisions on surveys, in which it
+asks all reachable peers for their status.
 
 Founding: the catalogue is created when the first file is written. To avoid two catalogues, only the
 reachable peer with the lowest id creates it, and only if no reachable peer has heard of one.

@@ -34,8 +34,8 @@ def believed(
     history has more followers, and if at least one of these conditions holds:
 
     - One of its followers has the submit role.
-    - It has more than half as many followers as the largest Raft group has replicas. Only replicas
-      that answered the survey are counted, up to `VOTERS` for each group.
+    - It has more than n / 2 followers, where n is the number of replicas in the largest Raft group.
+      Only replicas that answered the survey are counted, up to `VOTERS` for each group.
 
     This stops a lone worker from declaring itself the leader.
     """

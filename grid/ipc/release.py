@@ -40,7 +40,8 @@ A key is a method, or "method.parameter". Add an entry for each new parameter th
 must not ignore. A new method needs no entry, since an older peer refuses it.
 
 The release `FIRST` accepts the four methods listed here, but would misread them. It would drop a
-job's working folder, locale and network rules, and it identifies machines by different names.
+job's working folder, locale and network rules. It also identifies machines differently than later
+releases do.
 """
 
 

@@ -73,8 +73,9 @@ class RaftLoop:
         """Prepare to drive `raft`.
 
         `first` holds the effects that were produced when `raft` was created. `journal` is the
-        member's log on disk, `batch` holds the events that the member will propose as leader, and
-        `post` sends a message to a peer.
+        member's log on disk, and `post` sends a message to a peer. `batch` holds the application's
+        events, which the member will propose as log entries while it leads. They are distinct from
+        the state machine's events.
         """
         self.raft = raft
         self.heard_s = clock()

@@ -23,7 +23,9 @@ from typing import Final
 from grid.protocol import limits
 
 GROWTH: Final = 16
-"""A new bundle has at most this many times as many tasks as the largest measurement so far."""
+"""The limit on the growth of bundles. A new bundle has at most `GROWTH` * n tasks, where n is the
+largest number of tasks that one measurement has covered.
+"""
 SHARE_S_MIN: Final = 0.0005
 """The least work in a bundle near the end of a stage. Each bundle wakes two processes and needs two
 messages, which takes about this long. Smaller bundles would cost more time than they save.

@@ -6,8 +6,9 @@ back. It passes results and failures to the job's scheduler, and it returns unfi
 runner's queue.
 
 - Workers run untrusted code, so a worker that violates the protocol is killed.
-- When a worker dies, its running task counts as failed. The exception is a worker that this peer
-  killed through no fault of the task. The worker's other tasks are queued again.
+- When a worker dies, its running task counts as failed. If this peer killed the worker through no
+  fault of that task, the task is queued again instead. In both cases, the worker's other tasks are
+  queued again.
 - Earlier tasks may leak memory in a worker, and so make a later task run out of memory. That later
   task keeps its slot (its share of the machine's capacity) and is rerun as the first task of a
   fresh worker. It counts as failed only if it fails there too.

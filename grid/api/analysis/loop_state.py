@@ -218,8 +218,9 @@ def _depends_on_state(loop: ast.For, restored: set[str]) -> bool:
 def _summary(value: Any, depth: int = 2) -> object:
     """Return a small summary of a value. If two summaries differ, the values differ too.
 
-    A `grid.Ref` or `grid.File` refers to data stored on the grid. A checkpoint can delete that data
-    only if no such object is alive, so the summary must not hold one.
+    A `grid.Ref` or `grid.File` refers to data stored on the grid. Saving a checkpoint frees the
+    data that no live `Ref` or `File` refers to. A summary must not hold such an object, because the
+    data would then never be freed during the loop.
     """
     numpy, generators = sys.modules.get("numpy"), sys.modules.get("numpy.random")
     if isinstance(value, float | complex):

@@ -243,7 +243,7 @@ class Folder:
 
     def _compared(self, change: Change, sure: bool) -> Change:
         """Refine an EDIT change (a change in place) by comparing its data with the file's contents
-        from before the task. The caller must have restored those contents on disk.
+        from before the task. Those contents must already have been restored on disk.
 
         `sure` means that the task is known to have changed the file in place. Otherwise the change
         may turn out to be an append or a complete rewrite. A change that remains an EDIT gets the

@@ -5,9 +5,10 @@ each call, the caller stores its changes since the previous call as a layer. A l
 which is an immutable file that other machines can fetch by its hash. The call lists all layers so
 far, and a worker applies them in order (`folder.py`).
 
-After a failure, the script is run again, and its calls are matched with the recorded ones. The
-match also compares a fingerprint of the files that the script itself wrote, so that fingerprint
-must be the same in every run (see `Layers`).
+The grid records the script's calls and their results. After a failure, the script is run again, and
+its calls are matched with the recorded ones in order to reuse the results. The match also compares
+a fingerprint of the files that the script itself wrote, so that fingerprint must be the same in
+every run (see `Layers`).
 
 A file that is open in write-only mode is unfinished, so it is left out. A file that is open for
 both reading and writing is assumed to be a database or a memory map. It is sent with the contents
@@ -15,10 +16,10 @@ that it has on disk.
 
 A script may make a call after writing each of a million files, so the cost of a call must not grow
 with the size of the folder. When there are too many layers, only the newest ones are merged, as in
-a log-structured merge tree. A layer qualifies if it has no more files than all later layers
-together. The merge starts at the oldest layer that qualifies. Large layers are therefore seldom
-sent again, and workers that have applied them can keep them. Throughout this file, a name is a path
-relative to the job's folder.
+a log-structured merge tree. We find the oldest layer that has no more files than all later layers
+together, and merge it with those later layers. Large layers are therefore seldom sent again, and
+workers that have applied them can keep them. Throughout this file, a name is a path relative to the
+job's folder.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class Outside:
     def hold(self, path: str) -> bool:
         """Mark the file at an absolute path as belonging to the running task. The workers of a
         sandbox share its private folders, and each normally sends every file that changed while its
-        task ran. They leave out a file that another task has marked.
+        task ran. A worker leaves out the files that another task has marked.
 
         Return True if the file was marked. That happens only in a worker, and only for a path in a
         private folder.
@@ -158,8 +158,8 @@ class Outside:
         return new if self._journal is None else new + self._journal.take()
 
     def elsewhere(self, path: str) -> bool:
-        """Return True if a file at or below `path` exists only elsewhere. A task on another machine
-        left that file, and this machine lacks it.
+        """Return True if a task on another machine has left a file at or below `path`, and this
+        machine lacks that file.
         """
         if (
             self._leftovers is None

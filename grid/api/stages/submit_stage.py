@@ -5,14 +5,15 @@ A stage is a numbered group of calls. A `SubmitStage` holds the submitted calls 
 reader is the thread that receives the peer's messages. To settle a future means to mark it as done.
 
 - Calls that follow each other in quick succession are buffered and sent together, in a message
-  called a page. The calling thread sends any other call at once.
+  called a page. An isolated call is sent at once, by the thread that makes it.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
 - The stage's lock is never held while the user's code runs or futures are settled. The reader can
   therefore take the lock without risking a deadlock.
 - A future is removed from its stage only after it was passed to `Callbacks`, which runs its
   callbacks. An exiting script waits for the stages and for `Callbacks`, so it can't miss a future.
-- A worker may have no reader thread. A thread that waits for a future then reads the peer's
-  messages itself, whether it waits in `result`, `concurrent.futures.wait` or `as_completed`.
+- A worker (a process that runs tasks) can also submit calls, but may have no reader thread. A
+  thread that waits for a future then reads the peer's messages itself, whether it waits in
+  `result`, `concurrent.futures.wait` or `as_completed`.
 """
 
 from __future__ import annotations

@@ -39,7 +39,8 @@ class Written(list[tuple[int, str, int]]):
 
     A reader receives every writer's list as an argument, but needs only one blob from each list.
     The grid fetches the blob of every `grid.Ref` in a task's arguments before the task starts. To
-    avoid fetching all blobs for every reader, the entries are plain tuples.
+    avoid fetching all blobs for every reader, the entries are plain tuples instead of `grid.Ref`
+    objects.
     """
 
 

@@ -1,7 +1,7 @@
 """Keeps this peer's membership from expiring, and keeps its certificate chain short.
 
 A certificate proves that a peer is a member of the grid, and is valid for a year. About once a
-month, each member signs an *extension* of its own membership for another year. It adds the
+month, each member signs an *extension* of its own membership for another year. The member adds the
 extension to the roster, a list of membership statements. All peers share the roster. Peers accept
 an extension only while its signer is still a member. Renewal therefore doesn't depend on the grid's
 founder, and a machine that stays offline for a year loses its membership.
@@ -9,9 +9,9 @@ founder, and a machine that stays offline for a year loses its membership.
 A member's chain is its inviter's chain plus one certificate. If each new member invites the next,
 chains keep growing. A peer with a long chain therefore asks for a new certificate. The issuer is a
 connected peer with a shorter chain, normally an admin. The issuer records the replaced chain in the
-roster. Revoking a member can also revoke the machines that it invited. The record still shows who
-invited this peer, so the new chain can't be used to escape such a revocation. The peer adopts the
-new chain only if it grants the same membership and lasts at least as long.
+roster. Revoking a member can also revoke the machines that it invited. The recorded chain still
+shows who invited this peer, so the new chain can't be used to escape such a revocation. The peer
+adopts the new chain only if it grants the same membership and lasts at least as long.
 """
 
 from __future__ import annotations

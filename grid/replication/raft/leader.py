@@ -92,10 +92,10 @@ class LeaderRole(RaftBase):
         """Return the time at which this leader's lease ends, or -inf if this member is not the
         leader.
 
-        The lease lasts for one election timeout. Take the latest message that a majority has
-        answered: the lease starts when that message was sent. The lease only ensures that a leader
-        steps down promptly after losing its majority. Unlike in some Raft implementations, the
-        lease is never used to serve reads without asking a majority.
+        The lease lasts for one election timeout. It starts at the send time of the latest message
+        that a majority has answered. The lease only ensures that a leader steps down promptly after
+        losing its majority. Unlike in some Raft implementations, the lease is never used to serve
+        reads without asking a majority.
         """
         if self.role is not Role.LEADER:
             return -math.inf

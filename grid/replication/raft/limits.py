@@ -21,7 +21,7 @@ connection for 1.7 seconds. For example, a first delay of 0.24 s gives attempts 
 ELECTION_SPREAD_S: Final = 1.2
 """The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
 simultaneously. With four followers, the shortest of their random times averages a fifth of this
-value. A silent leader is thus typically replaced after about 2.3 s.
+value. The first election thus typically starts 2 + 0.24 s after the leader fell silent.
 """
 DOUBT_S: Final = 0.15
 """The maximum delay before a follower starts an election after its connection to the leader broke.
@@ -38,16 +38,16 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 count towards the limits on memory and disk.
 """
 APPEND_ENTRIES_MAX: Final = 1_024
-"""The maximum number of entries in one AppendEntries. The receiver decodes and writes them all in
-one step.
+"""The maximum number of entries in one `AppendEntries` message. The receiver decodes and writes
+them all in one step.
 """
 APPEND_BYTES_MAX: Final = 256 << 10
-"""The maximum total size of the entries in one AppendEntries, because a longer message would delay
-the heartbeats behind it. An entry that is larger than this is sent alone.
+"""The maximum total size of the entries in one `AppendEntries`, because a longer message would
+delay the heartbeats behind it. An entry that is larger than this is sent alone.
 """
 INFLIGHT_APPENDS_MAX: Final = 8
-"""The maximum number of unanswered AppendEntries per follower. It is enough to hide the latency of
-the disk and the network.
+"""The maximum number of unanswered `AppendEntries` messages per follower. It is enough to hide the
+latency of the disk and the network.
 """
 INFLIGHT_BYTES_MAX: Final = 1 << 20
 """The maximum size of the unacknowledged entries per follower. It is a quarter of the transport's
@@ -76,7 +76,7 @@ so a malicious configuration must not be able to list arbitrarily many.
 """
 CATCH_UP_ENTRIES_MAX: Final = 1_024
 """A learner (a member without a vote) can become a voter once it is at most this many entries
-behind the leader. These entries fit into one AppendEntries, which takes far less than an election
+behind the leader. These entries fit into one `AppendEntries`, which takes far less than an election
 timeout to transfer (section 4.2.1).
 """
 NODE_BYTES_MAX: Final = 32

@@ -5,8 +5,8 @@ returned a wrong result is a *liar*. It is *quarantined*, which means that it ge
 
 If the job's leader dies, another peer continues from the log. That peer needs to know which peers
 are trusted, and on which peers the job has relied. `Account` therefore logs which group of peers
-vouched for a result, before the result itself enters the log. A leader may later catch a liar. It
-then fails the job if the script has used a result that only liars vouched for.
+vouched for a result, before the result itself enters the log. A leader may later catch a liar. That
+leader then fails the job if the script has used a result for which only liars vouched.
 """
 
 from __future__ import annotations

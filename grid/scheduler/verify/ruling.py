@@ -163,7 +163,8 @@ def rule(
     ):
         repeated = any(vote.hash == best.hash and not vote.probed for vote in votes)
         return Ruling(Basis.AGREED, witnesses, dissent, repeated)
-    # Many owners have probed the task and no two of them agree, so it is not deterministic.
+    # More owners than the quorum have probed the task and no two of them agree, so it is not
+    # deterministic.
     if count_owners(probes) > quorum and max(support, against) <= 1:
         return Ruling(
             Basis.VARIES,

@@ -27,7 +27,7 @@ FOLLOWERS: Final = (
     "BLIS_NUM_THREADS",
     "NUMEXPR_NUM_THREADS",
 )
-"""The variables of libraries that fall back on OMP_NUM_THREADS if their own variable is unset."""
+"""The variables of libraries that fall back on `OMP_NUM_THREADS` if their own variable is unset."""
 OTHERS: Final = (
     "VECLIB_MAXIMUM_THREADS",
     "NUMBA_NUM_THREADS",

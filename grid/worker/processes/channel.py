@@ -33,8 +33,9 @@ _INPUT = bytearray(RECEIVE_BYTES)
 handling a small frame.
 """
 TURN_FRAMES = 256
-"""The number of frames after which the reader yields to other trio tasks. One read can return
-20,000 frames, and handling them all without yielding would stall the daemon.
+"""The number of frames after which the reader yields to other trio tasks. The smallest frames have
+about a dozen bytes, so one read can return 20,000 of them. Handling them all without yielding would
+stall the daemon.
 """
 LINGER_S = 0.2
 """The maximum time to wait for a dead child's last output. The limit is needed because a subprocess

@@ -68,7 +68,7 @@ KNOWN_RANGES_MAX = 64
 Choose = Callable[[PeerId, Steal], tuple[list[TaskRange], float]]
 """A function that finds the queued tasks whose data is already on the thief's machine. It removes
 those tasks from the queue and returns them. It also returns the number of seconds for which the
-thief should not pass them on.
+thief should not pass the tasks on, so that they stay with their data.
 """
 
 
