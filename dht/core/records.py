@@ -58,10 +58,11 @@ Validator = Callable[[Record], None]
 def antipode(key: bytes) -> bytes:
     """Return the bitwise complement of `key`, which is the id farthest from it.
 
-    In a large grid, records are stored both near their key and near its antipode. A few hostile
-    members could generate key pairs until they are the nearest peers to a key, and then hide its
-    records. But the nearer they are to the key, the farther they are from its antipode. The same
-    peers therefore cannot hide the records in both places.
+    In a large grid, records are stored both near their key and near its antipode. A peer's id is
+    the hash of its public key. A few hostile members could thus try new identities until their ids
+    are the nearest to a record's key, and then hide the records stored there. But the nearer they
+    are to the key, the farther they are from its antipode. The same peers therefore cannot hide the
+    records in both places.
     """
     return key.translate(_COMPLEMENT)
 

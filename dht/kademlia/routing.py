@@ -30,7 +30,8 @@ DEPTH_STEP = 5
 """A full bucket is split if its range contains this peer's id, or if its depth is not a multiple of
 this number. The depth is the length of the prefix that the bucket's ids share.
 
-The extra splits shorten lookups. This is parameter b in section 4.2 of the Kademlia paper.
+Splitting by depth shortens lookups. `DEPTH_STEP` is parameter b in section 4.2 of the Kademlia
+paper.
 """
 
 

@@ -40,7 +40,7 @@ AT_ONCE: Final = 32
 
 
 class NoAnswer(PeerError):
-    """The peer is unreachable, or it cannot serve the request (if it is not the leader, say)."""
+    """The peer is unreachable, or it cannot serve the request (if its disk has failed, say)."""
 
 
 class Peers:
@@ -86,8 +86,9 @@ class Peers:
     async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
-        The local peer is included. The catalogue is the replicated list of files. Its leader passes
-        `standing`, which describes its Raft group. All peers thus learn who leads.
+        The local peer is included. The catalogue is the replicated list of files. The catalogue's
+        leader passes `standing`, which describes the catalogue's Raft group. `standing` is sent
+        with each request, so the surveyed peers learn who leads.
         """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()

@@ -37,8 +37,8 @@ ABILITIES: Final[dict[str, str]] = {
     NEEDS: "take part in jobs that need newer features",
     FORMAT_1: "run jobs that release 19180a6 started",
 }
-"""Each feature of this release, with a phrase that completes "this machine can't ..." in
-messages.
+"""Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
+In a takeover, another machine starts to run a job's script, for example after a crash.
 """
 
 SUPPORTED: Final = tuple(ABILITIES)

@@ -683,8 +683,9 @@ class Keep(Message, tag=58, frozen=True):
 class Release(Message, tag=70, frozen=True):
     """The leader's notice, after a checkpoint, that peers may delete a job's older data.
 
-    All stages below `next_stage` are over. `needed` encodes the set of blobs that the job still
-    needs (see `grid.storage.needed`).
+    A checkpoint is a saved state from which the script can resume. All stages below `next_stage`
+    are over. `needed` encodes the set of blobs that the job still needs (see
+    `grid.storage.needed`).
     """
 
     job: bytes

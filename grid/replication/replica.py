@@ -225,8 +225,9 @@ class Replica:
     def standing_branch(self) -> Branch:
         """The version of `branch` that is shown to other peers.
 
-        A new branch is provisional, and its output is held back until the branch is confirmed. For
-        a confirmed branch, the field `shown` is updated to say that the output may be shown.
+        A new branch is provisional, and its output is held back until the branch is confirmed. That
+        happens when most of the old branch's voters have joined it, or after a timeout. For a
+        confirmed branch, the field `shown` is updated to say that the output may be shown.
         """
         branch = self.info.branch
         if self.empty or self.job_state.provisional is not None:

@@ -82,7 +82,10 @@ class OpenStages:
         self.maps: weakref.WeakSet[Any] = weakref.WeakSet()
         """All `MapStage` objects that are still referenced, including finished maps."""
         self.recorded_cuts = recorded_cuts
-        """The batch sizes that an earlier run of the script used for its maps."""
+        """The batch sizes that an earlier run of the script used for its maps. A script runs again
+        when another machine takes over its job. Using the same sizes makes it cheaper to match
+        tasks with their recorded results.
+        """
         self.count = 0
         """The number that the next stage will get."""
         self._unread: list[Stage] = []

@@ -291,8 +291,8 @@ class Journal:
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
     def _removals(self, touched: dict[str, bool]) -> list[Change]:
-        # The Python hooks can't see a removal by a subprocess, so every held path that had a file
-        # system event is checked too.
+        # `tmp_hooks.py` patches only Python's functions, and can't see a removal by a subprocess.
+        # Every held path that had a file system event is therefore checked too.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [
             Change(self._private.name(path), LEFTOVER)

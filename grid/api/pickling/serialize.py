@@ -250,8 +250,8 @@ class Segment(NamedTuple):
     def bind(self, function: Callable[..., Any]) -> Callable[[Any], Any]:
         """Return a callable that takes one item and calls `function` with the item's arguments.
 
-        A `Ref` among the arguments is passed unchanged. `grid.api.refs.bind` replaces Refs with
-        their values.
+        An argument may be a `Ref`, the handle of an object that `grid.put` has stored. The callable
+        passes it unchanged. Use `grid.api.refs.bind` to pass the stored object instead.
         """
         if self.kind == ONE:
             return function
@@ -266,7 +266,7 @@ def _read_tables(
     """Parse a segment's header and tables. Raise SegmentError if they are invalid.
 
     Return the kind, the flags, the rows of the chunk table, the out-of-band buffers, and the offset
-    and length of the pickled classes.
+    and length of the pickled classes. The chunk table has one row for each pickle of items.
     """
     try:
         magic, kind, flags, chunks, buffers, classes_length = HEAD.unpack_from(view)

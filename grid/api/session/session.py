@@ -172,8 +172,8 @@ class Session:
     def until_quiet(self, step: Callable[[], object]) -> None:
         """Repeat `step` until nothing can make more calls. `step` must wait for the pending calls.
 
-        Callbacks can make more calls, and so can executors that have unsent calls. `step` may also
-        ask for another round by returning true.
+        A future's callback can make more calls. An executor (see `grid.api.executor`) may also have
+        calls that it has not sent yet. `step` may also ask for another round by returning true.
         """
         callbacks = self.callbacks
         while True:

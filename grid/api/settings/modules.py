@@ -36,8 +36,9 @@ from grid.api.pickling.module_origin import is_own
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
 
-Larger values are checked only when a function is sent. If the function refers to such a value
-directly, `grid.api.analysis.captures` watches the value as well.
+Larger values are checked only when a function is sent to the workers. Repeated submits of one
+function normally send it only once. If the function refers to such a value directly,
+`grid.api.analysis.captures` watches the value as well.
 """
 VALUE_BYTES_MAX = 4 << 20
 """Values that pickle to more than this size are never checked for mutation. Pickling a value of

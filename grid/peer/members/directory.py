@@ -2,9 +2,10 @@
 
 An admin must be able to revoke a machine by name while it is switched off, as a stolen laptop
 usually is. The roster (the grid's shared list of admissions and revocations) has the name that each
-invited machine used when it joined. The roster doesn't cover other machines or changed names. Each
-peer therefore also saves the name and the certificate chain of every machine that it connects to.
-All peers do this, because any of them may become an admin later.
+invited machine used when it joined. But a machine may have changed its name since. A machine that
+needed no invite, such as the grid's founder, may be missing from the roster. Each peer therefore
+also saves the name and the certificate chain of every machine that it connects to. All peers do
+this, because any of them may become an admin later.
 """
 
 from __future__ import annotations

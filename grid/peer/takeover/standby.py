@@ -7,7 +7,8 @@ would then stall until the submitting machine is back.
 
 A voter is a voting member of the job's Raft group. Only a voter can become the job's leader and run
 its script. This module therefore asks other machines to prepare the job (see `successors.py`) until
-another voter reports that it is ready.
+another voter reports that it is ready. To prepare a job, a machine installs the job's packages and
+tries to start a worker process.
 """
 
 from __future__ import annotations

@@ -32,7 +32,9 @@ CONFLICTS_MAX: Final = 4
 Each requires a network partition that separates some of the job's machines from the majority.
 """
 ENDS_TOLD_MAX: Final = 64
-"""When a peer connects, it is sent the announcements of at most this many ended branches."""
+"""A newly connected peer is told about at most this many jobs that ended on a branch other than
+their original history. That peer may have seen such a job end differently.
+"""
 VOTERS_KNOWN_MAX: Final = 64
 """The maximum number of peers that are remembered as storing one job's log. This is twice the
 largest number of peers that can store the log at one time.

@@ -7,10 +7,10 @@ another feature, this table records that need instead. A peer learns of such a n
 the job's log, from the script itself, or from the peer that gives it tasks. A need is never
 withdrawn.
 
-The table is looked up by a job's description rather than its id. The code has the description at
-hand when it asks whether a peer may run a job. A single check in `grid.peer.policy.access` can thus
-exclude a peer that lacks a feature. Such a peer doesn't store the job's log, lead the job or run
-its tasks.
+The table is looked up by a job's description rather than its id. This suits
+`grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
+job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
+log, lead the job or run its tasks.
 """
 
 from __future__ import annotations

@@ -302,8 +302,9 @@ class Completions:
         Call this once per heartbeat.
         """
         rate, size = self._data.bytes_per_s, 0
-        # If no rate has been measured, not even one chunk has arrived yet. The rate is then at most
-        # one chunk in the time since the oldest transfer was queued.
+        # Blobs are downloaded in chunks of `CHUNK_BYTES`. If no rate has been measured, not even
+        # one chunk has arrived yet. The rate is then at most one chunk in the time since the oldest
+        # transfer was queued.
         if rate is None and (first := next(iter(self._transfers), None)):
             rate = min(first.result.size, CHUNK_BYTES) / max(
                 trio.current_time() - first.since_s, 1e-6

@@ -91,8 +91,8 @@ def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -
     `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
     to `tally`, but the returned list is capped to bound memory use. A job's output has one limit on
     the number of files and another on the total length of their names. The list stops growing when
-    it reaches twice either limit. No single folder contributes more files than the limit for the
-    whole job.
+    it reaches twice either limit. The surplus lets `within_limits` choose which files to keep. No
+    single folder contributes more files than the limit for the whole job.
     """
     runs: list[list[Found]] = [[]]
     listed = Tally()

@@ -55,7 +55,10 @@ class RecordedFiles:
 
     def __init__(self, job_state: JobState, recorder: EventRecorder, data: JobData) -> None:
         self.loop = -1
-        """The number of the script's latest call of `grid.resume`, or -1 before the first call."""
+        """The number of the script's latest call of `grid.resume`, or -1 before the first call. A
+        script calls `grid.resume` before a loop that saves checkpoints. A checkpoint is a saved
+        state from which a restarted script continues.
+        """
         self._job_state = job_state
         self._recorder = recorder
         self._data = data

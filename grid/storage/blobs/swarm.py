@@ -55,8 +55,8 @@ OVERDUE_S = 1.0
 chunk.
 
 This time also limits how long holders are reserved for rare chunks, which are the chunks that no
-partial source has. If no rare chunk has been requested for this long, holders are asked for other
-chunks too.
+partial source has or has requested. If no rare chunk has been requested for this long, holders are
+asked for other chunks too.
 """
 OVERDUE_CHUNKS = 4
 """On slow links, a request is overdue after this multiple of the typical time per chunk, if that is

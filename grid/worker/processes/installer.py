@@ -136,8 +136,9 @@ class Installer:
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
                 more = [line for line in wheels if _name(line) in names]
-                # A malicious wheel could fake this error message, and leave files that would run
-                # during the next attempt. Retry only if the environment is still untouched.
+                # A malicious wheel could fake uv's message that a package has no wheel, and leave
+                # files that would run during the next attempt. Retry only if the environment is
+                # still untouched.
                 if (
                     not more
                     or len(sources) >= SOURCES_MAX

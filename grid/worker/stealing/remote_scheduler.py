@@ -189,7 +189,7 @@ class RemoteScheduler:
     # ---- receiving tasks ----
 
     def ask(self, slots: int) -> Steal:
-        """Build a request for enough tasks to fill `slots` slots."""
+        """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
         known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
         own = self.runner.slots
         return Steal(
@@ -361,7 +361,9 @@ class RemoteScheduler:
                 raise RefusedError(f"a helper does not accept {type(message).__name__} messages")
 
     def _checkpointed(self, message: Release) -> None:
-        """Free the stages and blobs that the script's checkpoint has made obsolete."""
+        """Free the stages and blobs that the script's checkpoint has made obsolete. A checkpoint is
+        a saved state from which the script can resume.
+        """
         store, granted = self.runner.store, {work.stage for work in self.granter.held()}
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.
