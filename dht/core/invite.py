@@ -9,6 +9,8 @@ An invite has two parts:
   owner of the new members, the number of uses, and the expiry. It is published in the DHT under the
   id of the invite's key, so other members can admit the new machine while the inviter is offline.
 
+A member's owner is the person to whom that machine belongs.
+
 Nothing that is published reveals the seed. Half of the seed is random, and the other half is a hash
 of the terms. A grant is accepted only if its terms have that hash, so an attacker cannot substitute
 a different grant.

@@ -13,10 +13,11 @@ the founder A invites B and B invites C, then C's chain is (root signs A, A sign
   arbitrary person. The owner must be the new machine itself or the signer's owner, unless the
   signer is an admin.
 - A revoked key invalidates every chain that contains it. However, an admin can exempt a later
-  certificate in the chain (see `Amendments.kept`). Revocations above that certificate then have no
-  effect on the chain.
-- An expired certificate also invalidates the chain. Extending that certificate, or a later one in
-  the chain, keeps the chain valid.
+  certificate in the chain (see `Amendments.kept`). Revoking a key earlier in the chain then has no
+  effect on that certificate.
+- An expired certificate also invalidates the chain. A certificate can be given a later expiry (see
+  `Amendments.extended`). Doing so for the expired certificate, or for one that follows it in the
+  chain, keeps the chain valid.
 - A chain's signatures are verified once and the result is cached. Expiry and revocation are checked
   on every use.
 """

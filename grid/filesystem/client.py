@@ -131,8 +131,8 @@ class CatalogueClient:
             except NoAnswer:
                 self.leader = self._stale = None
                 if isinstance(request, Commit) and not self._peers.may_submit(self._peers.me):
-                    # The proof can be large and the leader needs it only once, so it is sent only
-                    # after a failed attempt.
+                    # `grants` proves that this peer runs tasks of the job. That proof can be large
+                    # and the leader needs it only once, so it is sent only after a failed attempt.
                     request = replace(request, grants=self.grants(request.job))
             await trio.sleep(pause_s)
             pause_s = min(pause_s + RETRY_S, RETRY_S_MAX)

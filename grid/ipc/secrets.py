@@ -40,8 +40,9 @@ def machine() -> str:
     """Return a unique name for this machine. The name starts with the host name."""
     from grid.platform.host import machine_id
 
-    # The name always has the same length. Some tests simulate a whole grid, and the sizes of their
-    # messages should not depend on which machine runs the tests.
+    # The name is sent in messages. Some tests simulate a whole grid, and the sizes of their
+    # messages should not depend on which machine runs the tests. The name's length is therefore
+    # fixed.
     host = os.uname().nodename
     return f"{host[:15]}-{hashlib.sha256(os.fsencode(host + machine_id())).hexdigest()}"[:24]
 

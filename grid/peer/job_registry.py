@@ -241,8 +241,8 @@ class JobRegistry:
         hosted = self.hosted.pop(job, None)
         if hosted is not None and job not in self.archived and not keep:
             _forget_records(hosted.folder)
-        # Removing the replica has deleted its journal from the job's folder, so the archive must
-        # update its index entry for that folder.
+        # The archive's index records the size and a fingerprint of each job's folder. Both are out
+        # of date, because removing the replica has deleted its journal from the folder.
         self.archived.refresh(job)
         self.closed.unpark_all()
 

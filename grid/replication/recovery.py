@@ -66,9 +66,11 @@ EMPTY_S: Final = 45.0
 created, or the group is continuing without this replica.
 """
 STEADY_S: Final = 60.0
-"""Another peer may claim to have taken over the job. After a period without a leader, a replica
-does not object to such claims for this long. The claim could be true: a branch may have been opened
-while the replica had no leader, and the branch's announcement may not have arrived yet.
+"""The time for which a replica must have had a leader before it objects to another peer's claim to
+have taken over the job.
+
+Before then, the claim could be true. A branch may have been opened while the replica had no leader,
+and the branch's announcement may not have arrived yet.
 """
 log = logging.getLogger(__name__)
 

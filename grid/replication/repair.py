@@ -32,7 +32,8 @@ Confirming and ending:
 
 - If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
   back the job's output at first. The output is released when the leader confirms the branch. The
-  leader does so once most of the old voters have joined, or after the job's `alone_after_s`.
+  leader does so once most of the old voters have joined, or after a waiting time that is set by the
+  job's option `alone_after_s`.
 - When the job's outcome is in the log, the leader waits up to `FAREWELL_S` for all members to store
   the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
@@ -195,8 +196,8 @@ class GroupRepair:
     def _may_lack(self, node: NodeId, needs: tuple[str, ...]) -> bool:
         """Return True unless a member is known to have these features."""
         offered = self._client.features_of(PeerId(node.peer))
-        # The member is disconnected, so its features can't be checked. It is known to have only the
-        # features that were checked when it joined, and the needs that the log records.
+        # The member is disconnected, so its features can't be checked. We can rely on two kinds of
+        # features only: those that were checked when it joined, and the needs that the log records.
         if offered is None:
             offered = (*self._replica.spec.needs, *self._replica.job_state.needs)
         return any(name not in offered for name in needs)

@@ -76,8 +76,8 @@ ASK_S: Final = 2.0
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""The time for which a peer is asked last in every search for a blob. It starts when the peer fails
-to answer within `ASK_S`.
+"""If a peer fails to answer within `ASK_S`, searches for blobs ask that peer last during the next
+`SILENT_S` seconds.
 """
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
@@ -512,7 +512,8 @@ class CopyManager:
         """Estimate how many bytes remain to be copied until more than half of the peers in
         `majority_of` have all of `blobs`.
 
-        We count the bytes that each peer in `majority_of` lacks, and return the median.
+        We count the bytes that each peer in `majority_of` lacks, and return the median. More than
+        half of the peers lack at most that many bytes.
         """
         missing = dict.fromkeys(majority_of, 0)
 

@@ -73,7 +73,9 @@ async def _one() -> int:
 
 
 def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
-    """Decode the header of a frame. Another peer has forwarded the frame in `message`. Raises
+    """Decode the header of the frame that another peer has forwarded in `message`.
+
+    A frame is a message between a job's process and a peer (see `grid.ipc.wire`). Raises
     RefusedError if the header is malformed.
     """
     try:

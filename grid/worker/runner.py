@@ -8,10 +8,10 @@ both cases.
 Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
 one function. The machine's capacity is counted in slots, and a running task normally takes one.
 When `Slots` offers a free slot, the runner takes a range from the queue and gives it to a worker.
-The range is then called a bundle, and should run for about `GRAIN_S`. The pickled arguments of
-consecutive tasks are stored together in a segment. If a range's segment is on another machine, the
-range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts the workers
-and handles their results and their deaths.
+The range is then called a bundle, and should run for about `limits.GRAIN_S` seconds. The pickled
+arguments of consecutive tasks are stored together in a segment. If a range's segment is on another
+machine, the range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts
+the workers and handles their results and their deaths.
 
 - Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.

@@ -17,8 +17,8 @@ while a callback waits for another future, finished futures are settled at once 
 callbacks are queued.
 
 `Callbacks` also counts backlogs. An `Executor` with `max_workers` holds back some calls, and those
-unsent calls are its backlog. Like callbacks, backlogs lead to further calls, so the script must not
-exit before all backlogs have ended.
+unsent calls are its backlog. A backlog ends when all its calls have been sent. The script must not
+exit before then, or those calls would never run.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
 Events: TypeAlias = dict[str, int]
 """The combined inotify event mask of each name, as returned by `Watch.take`."""
 ARRIVALS_PER_POLL: Final = 1_000
-"""The number of files that may arrive from tasks before the kernel's event queue is drained.
+"""The kernel's event queue is drained whenever task results have added this many files to the copy.
 
 Each file causes up to four events, and Linux drops events once 16,384 are unread.
 """
@@ -111,8 +111,9 @@ class LocalCopy:
         now: dict[str, State] = {}
         scanned: set[str] = set()
         for name in sorted(events):
-            # Skip names inside a folder that was just scanned. A link may have replaced the folder.
-            # The paths of those names would then lead to unrelated files.
+            # Skip names inside a folder that this loop has already handled. If that folder still
+            # exists, its scan has covered those names. If a link has replaced the folder, their
+            # paths would lead to unrelated files.
             if os.path.basename(name) == changes.CACHE_FOLDER or (
                 scanned and _lies_in(name, scanned)
             ):

@@ -96,7 +96,8 @@ def windows(
     - `follow` makes the stream wait for new events. With `follow=False`, the stream stops at the
       source's current end and yields all remaining windows.
     - `until` is an event time. The stream stops after the last window that ends at or before it.
-    - `tags` restricts reading files or Kafka to the machines that have all of these tags.
+    - `tags` are labels of machines. Only a machine that has all of them may read a file source or a
+      Kafka source.
     - `encoding` is used to decode each record for `parse`, and invalid bytes are replaced. With
       `encoding=None`, `parse` receives bytes.
 

@@ -73,7 +73,8 @@ class ArchivedJob:
         self.errors: dict[str, str] = shown.get("errors", {})
         """The tracebacks of some failed tasks, by "stage:index"."""
         if output is None:
-            # The text that tasks printed is not stored on disk, so a job loaded from disk lacks it.
+            # `prints` is a buffer of the text that tasks printed. The buffer exists only in memory,
+            # so it is empty for a job that is loaded from disk.
             self.output.prints.whole = False
 
     def describe(self) -> dict[str, Any]:

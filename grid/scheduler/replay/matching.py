@@ -302,7 +302,8 @@ class RecordMatcher:
         A positive number shows that the script has diverged from its earlier run. The `cancelled`
         stages don't count, because timing decides how far a script gets before it cancels.
         Submitted calls don't count either, because a leader that died during its own rerun may
-        have recorded one call at two positions.
+        have recorded one call at two positions. One of those two results then stays unused, even if
+        the script has not diverged.
         """
         unused = 0
         for index, stage in self._stages.items():

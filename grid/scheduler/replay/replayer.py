@@ -56,7 +56,7 @@ COMPARE_S: Final = 5.0
 process may be too busy running the script to answer.
 """
 QUIET_SWEEPS_MAX: Final = 2
-"""The recorded order is abandoned after this many heartbeats without any progress."""
+"""The recorded order is abandoned after this many calls of `Replayer.sweep` without progress."""
 log = logging.getLogger(__name__)
 
 Table = list[tuple[int, int, bytes]]
@@ -472,7 +472,10 @@ class Replayer:
                 self._scheduler.run_again(part, first=False)
 
     def sweep(self) -> None:
-        """Abandon the recorded order if the script is stuck on it. Call this once per heartbeat."""
+        """Abandon the recorded order if the script is stuck on it.
+
+        Call this method every `limits.HEARTBEAT_S` seconds.
+        """
         order = self._replay.order
         done = (
             sum(stage.settled.count for stage in self._scheduler.ledger.stages)

@@ -152,7 +152,7 @@ class Worker:
                     continue
                 reporter.flush_stale()
                 reporter.give_back()
-                # This does nothing while the task reads the channel itself.
+                # This does nothing while the main thread is reading the socket.
                 reading.pump(_never, 0.0)
                 if self._session.nested:
                     slot.look()

@@ -1,8 +1,8 @@
 """Describes the sandbox of one job: the folders that it contains, and its permissions and limits.
 
 `Sandbox` holds the settings that all sandboxes on this machine share. A `SandboxSpec` adds the
-parts that are specific to a job, namely its working folder, its Python interpreter and packages,
-and peergrid's own code. The daemon uses it to build the command that starts the job's processes.
+parts that are specific to a job, namely its folder, its Python interpreter and packages, and
+peergrid's own code. The daemon uses it to build the command that starts the job's processes.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _linked_libraries() -> list[Path]:
 class SandboxSpec:
     """The settings of one job's sandbox.
 
-    `folder` is the job's working folder, and `readable` lists further paths that the job may read.
+    `folder` is the job's folder, and `readable` lists further paths that the job may read.
     Comparisons ignore `folder`, so that a sandbox that was started in advance can serve any job
     with equal settings.
     """
@@ -82,8 +82,8 @@ class SandboxSpec:
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:
             folder.mkdir(parents=True, exist_ok=True)
-        # Scripts rename temporary files into their working folder, and a rename can't cross mounts.
-        # The temporary folder therefore lies inside the working folder's mount.
+        # Scripts rename temporary files into their working directory, which lies in `work`. A
+        # rename can't cross mounts, so the temporary folder must lie in `work` too.
         temporary = self.folder / "work" / ".tmp"
         with contextlib.suppress(FileExistsError):
             os.mkdir(temporary)
