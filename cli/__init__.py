@@ -16,6 +16,6 @@ daemon that `grid join` runs on each machine, and they print the answer.
 import sys
 
 if sys.platform == "win32":
-    # On Windows, this import prints advice and exits. Otherwise a command would fail later because
-    # of a missing module.
+    # On Windows, this import prints advice and exits. Without the import, a command would fail
+    # later because of a missing module.
     import grid.platform  # noqa: F401

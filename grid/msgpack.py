@@ -1,7 +1,7 @@
 r"""Encodes and decodes msgpack, with support for strings that are not valid UTF-8.
 
 A Python string can contain surrogate code points, which UTF-8 cannot encode. For example,
-`os.fsdecode(b"caf\\xe9")` returns "caf\\udce9" for a file name from an old archive. Such strings
+`os.fsdecode(b"caf\xe9")` returns "caf\udce9" for a file name from an old archive. Such strings
 can appear in any file name, argument or error message, but msgpack allows only UTF-8. This module
 therefore encodes such a string as a msgpack extension, and does the same for a map with such a
 key. Every other value is encoded by msgspec directly, at its full speed.

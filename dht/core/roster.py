@@ -124,9 +124,10 @@ class Roster:
         Return () if the line cannot be determined, which happens in two cases:
 
         - The admissions form a cycle, so at least one of them is false.
-        - A certificate and its signer's certificate have different owners, and the certificate's
-          admission is missing although the grid has recorded admissions from its start. That
-          certificate might be a renewal, so its signer might not be the inviter.
+        - A certificate's admission is missing, although the grid has recorded admissions from its
+          start. The certificate might be a renewal, so its signer might not be the inviter. This
+          case applies only if the member and the signer have different owners (belong to different
+          people).
         """
         found: list[Certificate] = []
         followed: set[bytes] = set()

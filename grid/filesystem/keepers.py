@@ -1,10 +1,10 @@
 """Remembers which peers last held the catalogue, in order to decide when a branch can be confirmed.
 
-The catalogue is the list of the files in grid://. It is replicated by a Raft group. The group's
-voting members are called voters. When most of them are unreachable, the survivors continue in a
-provisional copy called a branch (see `group.py`). The original and each branch are called
-histories. Confirming a branch makes it permanent. That is allowed only when the original cannot
-still be in use elsewhere.
+The catalogue is the list of the files in `grid://`, the shared file system. The catalogue is
+replicated by a Raft group. The group's voting members are called voters. When most of them are
+unreachable, the survivors continue in a provisional copy called a branch (see `group.py`). The
+original and each branch are called histories. Confirming a branch makes it permanent. That is
+allowed only when the original cannot still be in use elsewhere.
 
 A branch starts from a survivor's Raft log, and the voters in that log are the branch's old voters.
 It is not enough that most of them answer again. That log may be outdated, and those voters may

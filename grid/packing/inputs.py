@@ -1,5 +1,7 @@
 """Bundles a job's input files, which the user names with `--file` or in the script's header.
 
+The header is a block of comments in the script that holds the job's settings.
+
 The files' contents are streamed into packs in a staging folder. The peer (this machine's daemon)
 takes the packs from there. A pack is the unit that machines download. It holds either one large
 file of any size, or several small files that total at most `PACK_BYTES`. Small files are packed in

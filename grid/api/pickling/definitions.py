@@ -37,7 +37,8 @@ VALUE_BYTES_MAX = 16 << 10
 """The size limit for the pickle of one data global in the snapshot."""
 DEFINITIONS_BYTES_MAX = 1 << 20
 """The size limit for the pickle of all definitions together. If that pickle is too large, each
-definition is measured separately. A definition is left out if it exceeds an eighth of the limit.
+definition is measured separately. A definition is then left out if it exceeds an eighth of the
+limit.
 """
 SCALARS: frozenset[type] = frozenset({int, float, complex, str, bytes, bool, type(None)})
 """The types whose values are immutable and whose pickles refer to no class."""

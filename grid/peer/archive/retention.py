@@ -7,7 +7,8 @@ evicted first, and then the oldest.
 
 A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
 from the store's own eviction) while the job is kept, so only this module can free their space. The
-share for ended jobs is at most half of the store's quota, so running jobs always have room.
+store may use half of the available disk space, and ended jobs normally get only a quarter
+(`DISK_SHARE`). This leaves room in the store for running jobs.
 """
 
 from __future__ import annotations

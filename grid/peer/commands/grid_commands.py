@@ -156,7 +156,7 @@ class GridCommands:
         }
 
     async def trust(self, call: Call) -> Any:
-        """Change the trust list, and return the resulting list.
+        """Change the list of machines that this peer trusts, and return the resulting list.
 
         The request's parameter "peers" names the machines to add. If the parameter "drop" is set,
         those machines are removed instead.

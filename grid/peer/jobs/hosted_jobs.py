@@ -86,7 +86,9 @@ if TYPE_CHECKING:
 
 FILL_AGAIN_S: Final = 1.0
 FILLS_MAX: Final = 10_000
-"""The maximum number of requests for a job's missing output. A gigabyte takes about 4,000."""
+"""The maximum number of requests for a job's missing output. One request returns at most 256 KiB,
+so a gigabyte takes about 4,000 requests.
+"""
 log = logging.getLogger(__name__)
 
 

@@ -14,9 +14,9 @@ any doubt counts as damage:
   detected.
 - Frame n + 1 is written only after frame n was synced. An invalid frame that is followed by a later
   frame is therefore damage.
-- After a torn write, each sector holds either the new bytes or the old content, which is zeroes or
-  the end of the file. If all sectors of a frame were written, a wrong checksum therefore means
-  damage.
+- After a torn write, each sector of the frame is either fully written or unwritten. An unwritten
+  sector holds zeroes, or lies beyond the end of the file. If all sectors of a frame were written, a
+  wrong checksum therefore means damage.
 - A new journal is written under a temporary name, and is renamed only after frame 0 was synced. Any
   error in frame 0 is therefore damage.
 - A small separate file, the mark, records how many bytes were synced. An invalid frame within those
@@ -48,10 +48,16 @@ _MAGIC: Final = b"\xd7jfr"
 _END: Final = b"\xa5"
 """The last byte of a frame.
 
-A sector boundary can isolate a single byte: the frame's first byte, its last byte, or the last byte
-of its header. If a flipped bit turned that byte into zero, its sector would seem unwritten, and the
-damage would look like a torn write. Each of these bytes therefore has at least two bits set, so
-that one flip can't make it zero.
+A sector seems unwritten if the frame has only zeroes in it. Three bytes can each be the frame's
+only non-zero byte in a sector:
+
+- the frame's first byte, if it ends a sector;
+- the frame's last byte, if it begins a sector;
+- the header's last byte, if it begins a sector and the payload starts with zeroes.
+
+If a flipped bit turned such a byte into zero, its sector would seem unwritten, and the damage would
+look like a torn write. Each of these bytes therefore has at least two bits set, so that one flip
+can't make it zero.
 """
 CHAIN_BYTES: Final = 16
 HEAD_BYTES: Final = _FIELDS.size + _CHECK.size + len(_MAGIC)

@@ -65,8 +65,8 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
 
         The old groups are those in `groups`. If the result is True, the remaining members of each
         old group are too few to form a majority, so they can't still be running the job. Peers in
-        `revoked` have been expelled from the grid and can't get any member's support, so they do
-        not count towards a group's size.
+        `revoked` have been expelled from the grid, and no member will accept one of them as leader.
+        They therefore do not count towards a group's size.
         """
         now, out = {*voters}, {*revoked}
         return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)

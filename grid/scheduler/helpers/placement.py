@@ -185,8 +185,8 @@ class Placement:
             self._runner.queue.placed.pop(stage, None)
 
     def sweep(self) -> None:
-        """Forget the tasks that ended before a peer was chosen for them. Call this once per
-        heartbeat.
+        """Forget the tasks that ended before a peer was chosen for them. Call this every
+        `limits.HEARTBEAT_S` seconds.
 
         Such tasks were cancelled, or got the result that an earlier leader had recorded in the
         job's log.

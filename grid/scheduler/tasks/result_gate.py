@@ -105,7 +105,11 @@ class ResultGate(Protocol):
         """Return the tasks whose results are being held back."""
 
     def sweep(self, now_s: float, installing: bool) -> None:
-        """Do the work of one heartbeat. `installing` is True while a helper installs packages."""
+        """Do the gate's periodic work. The leader calls this every
+        `grid.protocol.limits.HEARTBEAT_S` seconds.
+
+        `installing` is True while a helper installs packages.
+        """
 
     def describe(self) -> dict[str, Any]:
         """Return the counts that `grid show --json` has under the key "verify"."""

@@ -55,9 +55,10 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
         lambda why: run.end(FAILED, None, why, "verify"),
     )
     gate = _VerifyingGate(mode, context, members, account, options.alone_after_s)
-    # The job must fail if it has used a result that only proven liars vouched for. `account.save`
-    # makes that check, and we call it at once. An earlier leader may have logged a liar and then
-    # died before it could fail the job.
+    # A liar is a peer that is proven to have returned a wrong result. The job must fail if it has
+    # used a result that only liars vouched for. `account.save` makes that check. We call it at
+    # once, because an earlier leader may have recorded a liar and then died before it could fail
+    # the job.
     account.save()
     return gate
 

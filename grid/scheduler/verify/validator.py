@@ -135,7 +135,8 @@ class Validator:
         # A peer earns trust when other peers confirm its results, which is impossible if the
         # stage's results vary. Every result would then be checked. With `--verify spot`, the user
         # asked only for a sample, so we waive the need to earn trust. The exception is a peer whose
-        # streak is negative, because one of its results differed for no convincing reason.
+        # streak (its count of confirmed results) is negative. A streak becomes negative as a
+        # penalty, when a result differs for no convincing reason.
         if self.varies(stage) and self.mode.is_spot:
             return self.trust.streaks.get(peer, 0) >= 0
         return self.trust.trusts(peer, stage, self.mode) and not self._disputes[peer]

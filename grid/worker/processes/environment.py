@@ -141,8 +141,8 @@ class Environment:
         """Return the environment variables with which the interpreter is started.
 
         A daemon passes as few as possible, because a job can read them. Under `python job.py`,
-        workers get the script's own variables, because a preloaded library may read any of them at
-        startup.
+        workers get the script's own variables, because a library named in `LD_PRELOAD` may read any
+        of them at startup.
         """
         if self.script_variables is None:
             found = loader.variables(self.library_path)
