@@ -90,9 +90,9 @@ def plan(
     only the machines that `target` certified without an invite are removed, with their descendants.
 
     Without `with_invited`, we rely on the recorded admissions to tell which machines used an
-    invite. If `target` is the founder or joined before admissions were recorded, the records may be
-    incomplete. An invited machine could then be mistaken for one without an invite, so no machine
-    other than `target` is removed.
+    invite. If `target` created the grid or joined before admissions were recorded, the records may
+    be incomplete. An invited machine could then be mistaken for one without an invite, so no
+    machine other than `target` is removed.
     """
     sponsors = {key: machine.sponsors for key, machine in known.items()}
     valid = {

@@ -41,8 +41,8 @@ class Ref(_Argument, Generic[T]):
     A task may change the object without affecting other tasks, but large arrays in it are
     read-only.
 
-    The attribute `size` is the number of bytes of the pickled object, and `name` is their BLAKE3
-    hash in hexadecimal. Two Refs are equal if they have the same `name`.
+    The attribute `size` is the number of bytes of the pickled object, and `name` is the BLAKE3
+    hash of those bytes in hexadecimal. Two Refs are equal if they have the same `name`.
     """
 
     __slots__ = ("__weakref__", "name", "size")

@@ -9,7 +9,8 @@ challenges. The filter cannot break Raft's guarantees, because Raft already tole
 - A follower drops challenges for as long as it would refuse a vote. It stops earlier if its leader
   reports having stepped down.
 - A leader drops challenges as long as the voters that have sent none still form a majority. The
-  challengers appear silent to the leader, so they are eventually replaced.
+  challengers then appear silent to the leader. `repair.py` eventually replaces a silent member with
+  another peer, if one is available.
 """
 
 from __future__ import annotations

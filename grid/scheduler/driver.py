@@ -6,7 +6,8 @@ handler:
 
 - Calls go to the scheduler.
 - Requests for files and blobs (data named by its hash) go to the job's storage.
-- Checkpoints go to `Checkpoints`.
+- Requests to save or restore a checkpoint go to `Checkpoints`. A checkpoint is a saved state from
+  which a restarted script continues.
 """
 
 from __future__ import annotations
@@ -194,8 +195,9 @@ def shared_bytes() -> int:
 
     Arguments beyond that amount are passed in files.
     """
-    # The peer must check its own support for memfds (in-memory files). A process that calls
-    # `grid.connect` might create memfds that this peer can't open.
+    # The shared memory consists of memfds (in-memory files). The peer must check that it supports
+    # them itself. A process that calls `grid.connect` might create memfds that this peer can't
+    # open.
     if not has_memfd():
         return 0
     _, available = resources.machine_bytes()

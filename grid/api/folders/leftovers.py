@@ -67,7 +67,11 @@ afterwards, so old removals can be forgotten.
 """
 
 Ranges: TypeAlias = tuple[Range, ...]
-"""Sorted, disjoint byte ranges. They are plain tuples because checkpoints pickle them."""
+"""Sorted, disjoint byte ranges.
+
+They are pickled in checkpoints, which are saved states from which a restarted script resumes. With
+plain tuples, a checkpoint doesn't depend on the internals of `RangeSet`.
+"""
 
 
 @dataclass

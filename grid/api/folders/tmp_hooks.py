@@ -5,7 +5,8 @@ should not be returned, however. All workers of a sandbox share the folders, and
 say which process wrote a file. One worker could thus return a scratch file that another worker's
 task is about to remove. To prevent that, this module patches Python's file and subprocess
 functions. The patches mark a path as *held* by the running task. Other workers don't return a held
-path to the user. The patches also record deliberate removals.
+path to the user. The patches also record which files the job removes, so that copies of those files
+are not returned either.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def _before_removal(call: patches.Call) -> None:
         if call.error is None:
             outside_writes.current.removed(path)
 
-    # `rmtree` can succeed on a missing path, which must not count as a removal.
+    # With `ignore_errors=True`, `rmtree` succeeds on a missing path. That is not a removal.
     if is_elsewhere or os.access(path, os.F_OK):
         call.after.append(after)
 

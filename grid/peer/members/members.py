@@ -174,9 +174,9 @@ class Members:
     def _statements_for(self, chain: Chain) -> bytes:
         """Return the roster statements to send to a connecting machine.
 
-        `chain` is the chain of certificates that the machine presents. A member gets the first part
-        of the roster, and a revoked member gets the proof of its revocation. A stranger gets
-        nothing.
+        `chain` is the chain of certificates that the machine presents. The roster is sent in pages
+        of limited size, and a member gets the first page. A revoked member gets the proof of its
+        revocation. A stranger gets nothing.
         """
         known = self.membership.amendments
         try:

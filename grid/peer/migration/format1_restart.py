@@ -145,9 +145,9 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     peers = list(dict.fromkeys((first_leader(spec), *spec.replicas)))[:MEMBERS_MAX]
     voters = [NodeId(peer, INCARNATION) for peer in peers]
 
-    # Record in the job's state that some machine has been able to start the job. The first upgraded
-    # machine might be unable to run the job. Without this record, the job would then be marked as
-    # failed.
+    # The note `STARTABLE` says that some machine has been able to start the job. Without it, the
+    # job fails as soon as all reachable machines have failed to start it. The job did run before
+    # the upgrade, so it should instead wait for a machine that can run it.
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 

@@ -101,8 +101,8 @@ class RecordMatcher:
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
         self._moved: dict[int, RangeSet] = {}
-        """The moved tasks of each stage. A task has moved if its result was lost and then recorded
-        again under a different stage or task number.
+        """The moved tasks of each stage. A task has moved if every copy of its result was lost, and
+        the task then ran again and was recorded under a different stage or task number.
         """
         self._siblings: dict[Kind, list[int]] = {}
         """All recorded stages of each kind."""

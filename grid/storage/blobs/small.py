@@ -37,8 +37,8 @@ slots.
 COMPACT_LIVE_FRACTION_MAX = 0.5
 """`compact` rewrites a pack only if at most this fraction of the pack is still in use."""
 COMPACT_PACKS_MAX = 8
-"""The maximum number of packs that one call of `compact` rewrites. With this limit, the call holds
-at most 32 MiB of blobs in memory.
+"""The maximum number of packs that one call of `compact` rewrites. Each has about 8 MiB and is at
+most half in use, so the call holds at most about 32 MiB of blobs in memory.
 """
 
 

@@ -42,7 +42,9 @@ error.
 """
 
 Tag = tuple[int, int, int]
-"""The (stage, index, attempt) that identifies the task that is printing."""
+"""The (stage, index, attempt) that identifies the task that is printing. A stage is the set of
+tasks of one `map`, or the submitted calls of one function.
+"""
 
 
 class Prints:

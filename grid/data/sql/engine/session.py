@@ -41,7 +41,7 @@ SPLIT = {
     "optimizer.enable_physical_uncorrelated_scalar_subquery": False,
     # Otherwise DataFusion would replace a union with an interleave operator, which requires its
     # inputs to declare how they are partitioned. Cutting the plan into stages can replace such an
-    # input with a plain scan of files.
+    # input with a plain scan of files, which doesn't declare that.
     "optimizer.prefer_existing_union": True,
     # Sort pushdown changes a scan in ways that the serialized plan doesn't fully record.
     "optimizer.enable_sort_pushdown": False,
