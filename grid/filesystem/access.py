@@ -66,8 +66,8 @@ RULES: Final[dict[type, Who]] = {
     **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
     # A merge brings a separately started catalogue into this one. Any member may request a merge,
-    # because a worker's merge cannot destroy files. The files that it removes or replaces are kept
-    # in `lost+found`.
+    # because a worker's merge cannot destroy files. If such a merge removes or replaces a file, the
+    # old file is kept in the folder `lost+found`.
     events.Merge: Who.MEMBER,
     events.Placed: Who.NOBODY,
     events.Collected: Who.NOBODY,

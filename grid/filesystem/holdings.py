@@ -12,8 +12,9 @@ system's leader ask peers to hold copies of blobs. The leader later tells the pe
   are undamaged.
 
 A copy is confirmed only after it is on the disk, and only if it fits into the quota. Each request
-to hold a copy also starts a *lease* of `LEASE_S`, during which the copy is never released. The
-leader could otherwise delete the blob as garbage before the writer has given it a path.
+to hold a copy also starts a *lease* of `LEASE_S`, during which the copy is never released. A writer
+stores a blob first, and only then gives it a path in `grid://`. Without the lease, the leader could
+delete the blob as garbage between those two steps.
 """
 
 from __future__ import annotations
@@ -226,8 +227,9 @@ class Holdings:
         disk, secured = self.store.disk, []
         for _, path, size, _ in batch:
             # `uncache` starts writing a file without waiting, so the small files are written in
-            # parallel before the first flush blocks. Pages that are not written yet stay in the
-            # cache.
+            # parallel before the first flush blocks. `uncache` also drops pages from the page
+            # cache, but only those that are already on the disk. A newly downloaded file therefore
+            # normally stays cached.
             if size <= CHUNK_BYTES:
                 uncache(path)
         for blob, path, size, cold in batch:

@@ -658,7 +658,8 @@ class Peer:
                 self.services.store.leave_free(limits.FREE_BYTES_MIN)
             for run in list(self.jobs.led.values()):
                 run.announce()
-                # Otherwise this variable would keep the last run in memory after it has ended.
+                # Without this `del`, the loop variable would keep the last job in memory even after
+                # that job has ended.
                 del run
             self._hosted.release_unknown()
             self.retention.sweep()

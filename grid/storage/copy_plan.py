@@ -53,8 +53,8 @@ RESULT_COPIES: Final = 2
 result survives the loss of any one machine.
 """
 BLOBS_MAX: Final = 1 << 16
-"""The number of result blobs that are tracked per job, which takes about 40 MB. Further results get
-no second copy.
+"""The maximum number of result blobs that are tracked per job. Tracking that many takes about 40 MB
+of memory. Further results get no second copy.
 """
 HOLDERS_MAX: Final = 32
 """The maximum number of unconfirmed holders that are remembered for a blob. Such a peer may have

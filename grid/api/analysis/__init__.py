@@ -1,4 +1,4 @@
-"""Analyses the user's script. Its functions run in other processes, and that must not silently
+"""Analyses the user's script, so that running its functions in other processes does not silently
 change what the script does.
 
 A task (one function call) runs in a worker process, on a copy of the data that the function uses.

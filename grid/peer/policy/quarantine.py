@@ -80,8 +80,8 @@ class Quarantine:
     def accuse(self, task: int, receipts: tuple[Signed, Signed, Signed]) -> None:
         """Sign a verdict about a task, and send it to all connected peers.
 
-        `receipts` are the signed result hashes of the accused, of the judge, and of another
-        witness.
+        `receipts` are the signed result hashes of the accused, of the judge, and of a third peer
+        that ran the task.
         """
         identity = self._membership.identity
         verdict = sign(Verdict(task, receipts, int(self._wall_s())), VERDICT_DOMAIN, identity)

@@ -58,8 +58,9 @@ class StageOpened(Event, tag=1, frozen=True):
 class SegmentsCut(Event, tag=2, frozen=True):
     """New tasks were added to a stage in one or more segments. Their numbers start at `first`.
 
-    A replayed script may create different tasks than it did before. If the new segments overlap
-    earlier ones, those earlier segments and their results are therefore invalidated.
+    A replayed script may create different tasks than it did before, under the same numbers. An
+    earlier segment whose task numbers overlap the new ones is therefore invalidated, together with
+    its results.
     """
 
     stage: int

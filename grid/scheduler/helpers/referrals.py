@@ -19,9 +19,11 @@ from dht.core.identity import PeerId
 from grid.protocol import limits
 
 FAVOUR_MAX: Final = 64.0
-"""A peer prefers some holders even if all have equally many tasks. This is the largest factor of
-that preference. With this value, `_favour` gives about one holder in ten a factor above 8, and half
-of the holders a factor below 2. Among 100 holders, a peer therefore mostly asks the same ten.
+"""To rank the holders for an idle peer, each holder's number of spare tasks is multiplied by a
+factor (see `Referrals`). This is the largest such factor.
+
+With this value, `_favour` gives about one holder in ten a factor above 8, and half of the holders a
+factor below 2. Among 100 holders, a peer therefore mostly asks the same ten.
 """
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1

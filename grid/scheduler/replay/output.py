@@ -3,8 +3,8 @@
 When a job's leader dies, the new leader runs the script again from the start, and the script prints
 everything again. This module drops as many bytes as were already shown, and compares them with the
 earlier output. Output that was shown can't be taken back, even if the new output differs from it.
-In that case, the new output is shown from the start of its next full line. `differs` is also set,
-so that the caller can notify the user.
+In that case, `differs` is set so that the caller can notify the user. If the dropped bytes then end
+in the middle of a line, the rest of that line is dropped too.
 
 This module does no I/O.
 """

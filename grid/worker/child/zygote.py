@@ -118,8 +118,9 @@ class Zygote:
                     return None
                 for order, fds in orders:
                     child_main = self._execute(order, fds)
-                    # This is the child, which has reused these descriptor numbers. Detach the
-                    # sockets, so that their finalizers don't close the wrong files.
+                    # A new child has closed the descriptors of the zygote's sockets, and may reuse
+                    # their numbers for other files. Detach the socket objects, so that their
+                    # finalizers don't close those files.
                     if child_main is not None:
                         for own in (self._control, wake_read, wake_write, self._appends.socket):
                             own.detach()

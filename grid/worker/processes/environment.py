@@ -8,7 +8,7 @@ share one read-only environment.
 - A file lock, called the build lock, allows only one build at a time in each cache folder, even
   across processes.
 - A build can continue after its job has ended, so that the next job with those packages benefits.
-- Each environment has a marker file. A running job holds a shared file lock on the marker. The lock
+- Each environment has a marker file. A running job holds a shared file lock on the marker, which
   prevents the environment from being evicted.
 """
 

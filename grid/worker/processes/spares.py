@@ -1,7 +1,8 @@
 """Starts fork servers in advance, so that a job without extra packages can begin at once.
 
 A fork server is the process from which a job's workers are forked. Starting one means creating a
-sandbox and importing modules, so the daemon keeps one spare server for each kind of sandbox.
+sandbox and importing modules, so the daemon keeps one spare server for each kind of sandbox. A
+spare starts before its job is known, so it has none of the packages that a job may declare.
 
 A sandbox's mounts can't change after it starts. Each spare therefore comes with the folder that its
 future job will use. A job gets a spare only if the spare's sandbox has exactly the settings that

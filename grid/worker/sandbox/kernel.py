@@ -47,7 +47,9 @@ def take_cgroup(folder: Path | None) -> Path | None:
         if name in CONTROLLERS
     ]
     with suppress(OSError):
-        # Root can write to every cgroup, so for root only an explicit mark proves delegation.
+        # An ordinary user owns a cgroup only if it was delegated to that user. Root owns cgroups by
+        # default, so a daemon that runs as root needs one of these extended attributes as proof of
+        # delegation.
         marked = not {"trusted.delegate", "user.delegate"}.isdisjoint(os.listxattr(folder))
         if wanted and (marked or folder.stat().st_uid == os.getuid() != 0):
             # If a cgroup enables controllers for its children, it can't contain processes itself.
