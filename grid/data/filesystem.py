@@ -1,4 +1,4 @@
-"""The fsspec filesystem for `grid://` URLs.
+"""The fsspec filesystem for `grid://` URLs, which name the files that a grid's machines share.
 
 pandas, Dask, pyarrow, DuckDB and other libraries read and write the grid's shared files through
 this class. It translates fsspec's methods into calls of `grid.api.remote_files.fs`.

@@ -19,7 +19,7 @@ losing history stops and sends its files to the winner. It deletes its own log o
 has merged them. The invariant is that no acknowledged change is lost.
 
 For example, a laptop leaves the office with one of three replicas. It opens a branch and writes a
-file. Back in the office, its survey finds the original history, which ranks higher. The laptop
+file. Back in the office, its survey finds the original history, which wins. The laptop
 sends its catalogue to the original history's leader and deletes its branch. That leader can then
 add the laptop as a member again.
 """

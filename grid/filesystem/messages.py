@@ -100,8 +100,8 @@ class Status(_Value, frozen=True):
     version: int
     at_s: float
     keepers: Members = ()
-    """The members of the catalogue's replica group, as this peer last knew them. Groups of
-    provisional histories don't count.
+    """The members of the catalogue's replica group, as this peer last knew them. A replica group is
+    ignored if its history is provisional.
     """
 
     @property

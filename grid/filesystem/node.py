@@ -1,4 +1,4 @@
-"""Assembles the parts of the grid:// file system on one peer, and answers other peers' requests.
+"""Assembles the parts of the shared file system on one peer, and answers other peers' requests.
 
 The file system consists of the catalogue, which lists the files, and of copies of the files'
 contents. A few peers replicate the catalogue in a Raft group. Every peer (the daemon on one

@@ -20,9 +20,9 @@ such a clock.
 def machine_id() -> str:
     """Return 32 characters that identify this machine and stay the same after a reboot.
 
-    The grid's default data folder is named after this id, so the id must never change. This
-    function therefore ignores `GRID_FORCE_FALLBACKS`, the variable that turns off Linux-only
-    features elsewhere in the grid.
+    The grid's default data folder is named after this id, so the id must never change. Elsewhere in
+    the grid, the variable `GRID_FORCE_FALLBACKS` turns off Linux-only features. This function
+    ignores that variable, because skipping Linux's id files would give a different id.
     """
     for name in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
         with contextlib.suppress(OSError, UnicodeError), FileIO(name) as file:

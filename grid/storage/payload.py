@@ -68,7 +68,7 @@ class SharedFile(SpoolFile):
     The peer keeps its own descriptor of the block, because the process may exit first. `owners`
     counts the references in the peer, and `lent` counts the workers that are reading the block.
     When both are zero, `released` is called once. Its argument is true if every worker has unmapped
-    the block. The process may then reuse the block.
+    the block. Only in that case may the process reuse the block.
 
     `Spool.share` creates instances, and `Spool.close` closes any that remain when the job ends.
     """

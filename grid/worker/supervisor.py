@@ -252,7 +252,8 @@ class WorkerSupervisor:
         bundle.hi = min(lo, hi)
         if bundle.at == bundle.hi:
             worker.close(bundle)
-        # The tasks are slower than expected. Record that now, to make the next bundles smaller.
+        # A worker hands back part of a bundle when its tasks are slower than expected. Record their
+        # speed now, to make the next bundles smaller.
         elif message.lo >= 0:
             self._runner.store.stages[bundle.stage].pace.record(
                 bundle.hi - bundle.at, max(0, message.elapsed_us) / 1e6

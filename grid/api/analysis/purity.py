@@ -6,7 +6,7 @@ trivial functions. The check can be skipped for a function that is proven to be 
 such changes.
 
 This is only an optimization, so it must never guess. We call a function closed if it meets these
-conditions, which ensure that it can reach nothing but its arguments:
+conditions, which ensure that it can reach only its arguments, constants and harmless functions:
 
 - Its bytecode contains no import and no attribute access.
 - Every global that it names is a constant, a harmless built-in or another closed function.

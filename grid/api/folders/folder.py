@@ -2,8 +2,8 @@
 
 The problem: Ordinary scripts pass data through files. The script writes `config.json` and expects
 its tasks to read it, and tasks write `out/7.csv` and expect the script to find it. But tasks run on
-machines that share no disk. A task may also run twice, and then only one of its runs may leave a
-trace.
+machines that share no disk. A task may also run twice, and then we must keep the file changes of
+only one run.
 
 The approach: The files that were submitted with the job form the base snapshot. Every process of
 the job starts with its own copy of that snapshot. Changes to files then follow the calls and their

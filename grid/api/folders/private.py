@@ -87,7 +87,9 @@ class Version(NamedTuple):
     sandbox: str
     name: str
     number: int
-    """The version number, which increases within a sandbox. It is an offset in the journal."""
+    """The version number, which increases within a sandbox. It is the size that the journal had
+    just before this version was first recorded.
+    """
     base: int
     """The number of the last version that rewrote the file. All later versions only appended to the
     file.

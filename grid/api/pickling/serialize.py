@@ -328,7 +328,8 @@ def _load_chunks(
     """Unpickle the chunks that overlap the range from `lo` to `hi`, and return the items in that
     range.
 
-    A chunk is one pickle. It holds `count` scalars, or a single item if its count is 0.
+    A chunk is one pickle. Its entry in `rows` has a count, which is the number of scalars in the
+    chunk. A count of 0 means that the chunk holds a single item.
     """
     loads = pickle.loads
     items: list[Any] = []

@@ -10,7 +10,7 @@ the rows in blobs (immutable values stored on the grid):
 
 1. A writer splits one input partition into a share for each output partition. It stores the shares
    in blobs and returns their names.
-2. The barrier collects the results of all writers in a list.
+2. The barrier, a single task that runs after all writers, collects their results in a list.
 3. A reader builds one output partition by loading its share from each writer. Readers are
    identified by the number of their output partition.
 """

@@ -4,7 +4,9 @@ Tasks call `aggregate` on chunks of consecutive records, and the script merges t
 `OpenWindows`. This module does no I/O and never reads the clock, since all times come from the
 events.
 
-- Window number k covers [k * slide, k * slide + size), in seconds since 1970.
+- The user chooses three durations. `size` is the length of a window, and `slide` is the time
+  between the starts of two consecutive windows. `lateness` is the time by which events may be out
+  of order. Window number k covers [k * slide, k * slide + size), in seconds since 1970.
 - Events have a defined order only within a partition, such as one file of a folder. An event at
   least `lateness` past a window's end closes that window for its partition. The partition's
   subsequent events are too late for that window. This rule doesn't depend on how the records are

@@ -3,8 +3,9 @@
 Each ended job has a folder on the peer's disk, and the folders are the source of truth. Reading
 thousands of folders would slow down the peer's start, so the file `jobs.index` caches a summary of
 each one. A starting peer compares each folder's fingerprint (`folders.stamp`) with the index, and
-reads only the folders that are new or have changed. The index may therefore be lost or damaged at
-any time, and it needs no migration. A whole job is loaded into memory only when it is looked up.
+reads only the folders that are new or have changed. A lost or damaged index is therefore rebuilt
+from the folders. For the same reason, the index needs no migration when its format changes. A whole
+job is loaded into memory only when it is looked up.
 
 A removed job leaves a tombstone in the file `jobs.removed`, so that the peer can tell a user when
 and why the job was removed. The tombstone is written before the folder is deleted. A crash or a

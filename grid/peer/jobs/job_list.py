@@ -171,7 +171,7 @@ class JobList:
 def _rank(row: dict[str, Any], sender: str) -> tuple[bool, bool, bool, int, bool]:
     """Return a sort key that is greater for the more reliable of two rows about one job.
 
-    `sender` is the peer that reported the row. From best to worst, the criteria are:
+    `sender` is the peer that reported the row. The criteria are, with the most important first:
 
     1. The sender has archived the job. Only such a peer knows when the job ended.
     2. The sender has deleted the job from its archive.

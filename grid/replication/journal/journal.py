@@ -13,8 +13,8 @@ over the old one, and syncs the folder. The file is rewritten in three cases:
 
 - A write has failed. The rewrite is retried until it succeeds. Meanwhile the replica sends no
   messages, and its group continues without it.
-- The journal is being opened. A rewrite is needed because the previous process may have crashed
-  between a write and its fsync.
+- The journal is being opened. The previous process may have crashed between a write and its fsync.
+  Its last records could then be readable from the page cache without being on disk.
 - A snapshot is stored. This is the only way in which old records are removed.
 """
 

@@ -5,7 +5,8 @@ When another peer takes a job over, it runs the script again. Output that an ear
 produced is then not recorded a second time (`grid.scheduler.replay.output`).
 
 Both `copy` and `drain` read the pipes. Neither yields to other coroutines between reading bytes and
-passing them to the recorder. The two therefore can't reorder the output.
+passing them to the `EventRecorder`, which writes the log. The two therefore can't reorder the
+output.
 """
 
 from __future__ import annotations

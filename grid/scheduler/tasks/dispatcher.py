@@ -346,8 +346,8 @@ class Dispatcher:
         held = known.held[segment.first] if segment is not None else None
         if segment is None or held is None or not (held.digest or self.recorder.keeps):
             return
-        # The recorder hashes large segments in the background. If it has not finished this segment
-        # yet, we compute the hash here.
+        # `self.recorder`, which writes the job's log, hashes large segments in the background. If
+        # it has not finished this segment yet, we compute the hash here.
         if not held.digest and held.body is not None:
             held.digest = payloads.hash_of(held.body)
         if segment_name(segment.first, held.digest) != name:

@@ -2,6 +2,7 @@
 
 `--verify` runs tasks on several peers and compares the results. A peer that is proven to have
 returned a wrong result is a *liar*. It is *quarantined*, which means that it gets no more tasks.
+The peers that returned an accepted result are said to *vouch* for it.
 
 If the job's leader dies, another peer continues from the log. That peer needs to know which peers
 are trusted, and on which peers the job has relied. `Account` therefore logs which group of peers

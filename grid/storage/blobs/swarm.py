@@ -284,8 +284,8 @@ class Swarm:
     # ---- requesting chunks ----
 
     async def _work(self, source: Source, lane: int) -> None:
-        """Request one chunk after another from a source. Each source has several such tasks,
-        numbered by `lane`.
+        """Request one chunk after another from a source. Several trio tasks run this method for
+        each source, and `lane` numbers them.
         """
         while source.usable and not self._writer.complete:
             changed = self._changed
@@ -397,7 +397,7 @@ class Swarm:
                 source.doubt = f"sent data that does not match the hash of chunk {index}"
 
     def _finish_request(self, index: int, ask: _Ask) -> None:
-        """Clean up after a request has ended, and wake the idle tasks.
+        """Clean up after a request has ended, and wake the idle `_work` loops.
 
         If the chunk has arrived, duplicate requests for it are cancelled. If its last request has
         failed, the chunk returns to the front of the queue.

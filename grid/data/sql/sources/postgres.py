@@ -58,7 +58,8 @@ class Postgres:
         """
         options = self.place.options
         tags = [f"secret:{options['secret']}"] if "secret" in options else []
-        # `localhost` and ~/.pgpass have their intended meaning only on the user's own machine.
+        # Without a secret, the password may come from the file ~/.pgpass. Both that file and
+        # `localhost` have their intended meaning only on the user's own machine.
         if self.place.is_local or not tags:
             tags.append(
                 f"machine:{options['machine']}"
