@@ -125,9 +125,10 @@ class Confirmed(_Value, frozen=True, tag=7):
     """Marks a provisional catalogue as confirmed.
 
     A catalogue is provisional if a minority of its replicas kept changing it while the other
-    replicas were unreachable. This operation records that a majority of the old replicas' peers
-    answer again, and hold no competing catalogue. The other peers are too few to maintain one.
-    `keepers.py` has the exact rule.
+    replicas were unreachable. This operation records that most of the peers that held the old
+    replicas are reachable again, and that those peers hold no competing catalogue. The remaining
+    replicas are a minority, so they can't elect a leader among themselves. `keepers.py` has
+    the exact rule.
     """
 
 

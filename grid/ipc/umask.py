@@ -3,11 +3,11 @@
 Every process of a job runs with the umask of the user who submitted the job. A file's mode
 therefore doesn't depend on the machine that ran the task.
 
-When the job ends, we record the mode that the script requested for each file. The default modes are
-0o666 and 0o777. If applying the umask to a default gives the file's mode, that default is recorded.
-Any other mode, such as 0o600, is recorded unchanged. The command that downloads the file passes the
-recorded mode to open(2). The kernel then applies the downloading user's umask, or the folder's
-default ACL.
+When the job ends, we record the mode that the script requested for each file. By default, programs
+request 0o666 for a file, and 0o777 for a folder or an executable. If applying the umask to a
+default gives the file's mode, that default is recorded. Any other mode, such as 0o600, is recorded
+unchanged. The command that downloads the file passes the recorded mode to open(2). The kernel then
+applies the downloading user's umask, or the folder's default ACL.
 """
 
 from __future__ import annotations

@@ -57,7 +57,8 @@ CALLS = 2
 
 SAVES = "saves"
 """The peer answers `Resume` with this `Reply.text` if it can save the job's checkpoints. It can do
-so only if the job has a log (a stored record of its calls and results).
+so only if the job has a log (a stored record of its calls and results). A checkpoint is a saved
+state from which the script can resume.
 """
 
 # These are the values of `Failed.kind` for a task that was ended before it could return or raise.
@@ -144,7 +145,9 @@ class Setup(ToChild, tag=1, frozen=True):
     """The id of this machine's peer in hex."""
     seed: int
     script: str
-    """The script's absolute path. It may be empty for a job of `grid.connect()`."""
+    """The script's absolute path. It may be empty for a job of `grid.connect()`. The driver of such
+    a job is the user's own process, such as a notebook.
+    """
     argv: tuple[str, ...]
     workdir: str
     """The folder in which the script starts."""

@@ -81,8 +81,8 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     ancestor.
 
     A new branch withholds the job's output from users until the branch is confirmed. It is
-    confirmed when most of the former voters have joined it, or after the job's `--alone-after`
-    time.
+    confirmed when most of the former voters have joined it, or after a waiting time that is set by
+    the job's option `alone_after_s`.
     """
 
     def base(self, ancestor: bytes) -> tuple[int, int]:

@@ -178,7 +178,9 @@ class Batch:
 
 
 def _join(encoded: list[bytes]) -> bytes:
-    """Join encoded events into one msgpack array, with the same result as `events.encode`."""
+    """Join encoded events into one msgpack array. The result is the same as if the whole list of
+    events had been encoded at once.
+    """
     count = len(encoded)
     assert 0 < count < 1 << 16, f"{count} events do not fit into one entry"
     head = bytes([0x90 | count]) if count < 16 else b"\xdc" + struct.pack(">H", count)

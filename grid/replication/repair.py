@@ -69,8 +69,8 @@ LOST_S: Final = ELECTION_S + 0.3
 """A disconnected member counts as lost after this much silence. Its process is probably dead.
 
 This must be longer than the leader's lease. The lease is the time for which a leader may act
-without hearing from a majority. If `LOST_S` were shorter, a cut-off leader would remove all other
-members and continue as a majority of one.
+without hearing from a majority. If `LOST_S` were shorter, the cut-off leader of a group of two
+would remove the other member and continue as a majority of one.
 """
 UPKEEP_S: Final = 0.25
 """The interval between checks of the group."""
@@ -93,8 +93,8 @@ the group. A member that is unreachable for longer learns the outcome from the l
 announcements, or by asking other peers.
 """
 COMMIT_SPREAD_S: Final = 0.5
-"""The time that all members need to learn that the last entry is committed. It equals two heartbeat
-intervals.
+"""The time that all members get to learn that the last entry is committed. It covers two of Raft's
+heartbeat intervals, which are 0.2 s each.
 """
 ORPHAN_S: Final = 60.0
 """A member that has the job's outcome but was never dismissed stops by itself after this time."""

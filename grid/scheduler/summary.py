@@ -47,7 +47,7 @@ loop may have tens of thousands of stages.
 def describe(
     job: JobId, spec: JobSpec, state: str, outcome: Outcome | None, known: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the object of `grid show --json`, without its schema key.
+    """Return the object of `grid show --json`, without the key "schema" (the format's version).
 
     `known` holds the facts from the job's leader or its log, under the same keys as in the result.
     All keys are optional. An empty "leader" means that the job has no leader at the moment, and

@@ -1,9 +1,9 @@
 """Decides how many tasks a worker gets at once, based on how long similar tasks have taken.
 
 `TaskRunner` sends tasks to workers in batches called bundles. Large bundles save messages, but
-small bundles spread the work more evenly, so a bundle aims at `GRAIN_S` seconds of work. Each stage
-(one `map`, or the submitted calls of one function) has a `Pace` that estimates the duration of its
-tasks.
+small bundles spread the work more evenly, so a bundle aims at `limits.GRAIN_S` seconds of work.
+Each stage (one `map`, or the submitted calls of one function) has a `Pace` that estimates the
+duration of its tasks.
 
 - Until a stage has a measurement, a bundle normally has one task. The exception is a stage that
   calls the same function as an earlier stage. Its bundles are sized from the earlier stage's

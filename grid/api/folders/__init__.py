@@ -11,7 +11,8 @@ Each process has its own copy of the job's folder. These modules synchronize the
 - `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
 - `opens.py` records whether a task appended to a file or overwrote it.
 - `sqlite_wal.py` handles SQLite databases that have a write-ahead log.
-- `saved.py` saves the files in a checkpoint and restores them.
+- `saved.py` saves and restores the files as part of a checkpoint, which is a saved state from which
+  the script can resume.
 
 These modules deal with files that are written outside the job's folder:
 

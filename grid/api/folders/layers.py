@@ -1,9 +1,10 @@
 """Packs the changes that a caller has made to its folder, so that its tasks see the same files.
 
-Every process of a job starts with a copy of the submitted files, called the base snapshot. Before
-each call, the caller stores its changes since the previous call as a layer. A layer is a blob,
-which is an immutable file that other machines can fetch by its hash. The call lists all layers so
-far, and a worker applies them in order (`folder.py`).
+Every process of a job starts with a copy of the submitted files, called the base snapshot. A call
+is a request to run tasks, such as `grid.map` or `grid.submit`. The caller is the script or task
+that makes the request. Before each call, the caller stores its changes since the previous call as a
+layer. A layer is a blob, which is an immutable file that other machines can fetch by its hash. The
+call lists all layers so far, and a worker applies them in order (`folder.py`).
 
 The grid records the script's calls and their results. After a failure, the script is run again, and
 its calls are matched with the recorded ones in order to reuse the results. The match also compares
@@ -118,9 +119,10 @@ class LayerBuilder:
     def own(self) -> dict[str, int]:
         """The fingerprint of each file that the script itself has written, by name.
 
-        A checkpoint saves this value, and it is restored when the script resumes. Resuming rewrites
-        both the script's files and the files that its tasks returned. Without the saved value, the
-        tasks' files would count as the script's own writes.
+        A checkpoint is a saved state from which the script can resume. It includes this value,
+        which is restored when the script resumes. Resuming rewrites both the script's files and the
+        files that its tasks returned. Without the saved value, the tasks' files would count as the
+        script's own writes.
         """
         return {name: number for name, number in self._own.items() if number}
 

@@ -416,7 +416,9 @@ class Replayer:
             )
 
     def stop(self) -> None:
-        """End the replay, because the script is making a checkpoint, which replaces the record."""
+        """End the replay, because the script is saving its state in a checkpoint. That state
+        replaces the record.
+        """
         self.stopped = True
         for offer in self._replay.order.give_up():
             self._scheduler.deliver(*offer)

@@ -105,8 +105,9 @@ class ForkServer:
         self.gone = trio.Event()
         """An event that is set when the zygote and all its children have exited."""
         self.pid = process.pid
-        """The id of the outermost process. With a sandbox, that process is bubblewrap. Its child is
-        the sandbox's process 1, and its grandchild is the zygote.
+        """The id of the outermost process. With a sandbox, that process is bubblewrap, the tool
+        that creates the sandbox. The child of bubblewrap is the sandbox's process 1, whose child is
+        the zygote.
         """
         self.sandbox_spec: SandboxSpec | None = None
         self.sandbox_info: wire.SandboxInfo | None = None

@@ -94,8 +94,9 @@ class StealPolicy:
             self._reset_backoff(source, now_s)
 
     def paced(self, job: JobId, most_s: float) -> None:
-        """Set the maximum backoff for `job` to `most_s`. A peer asked for this pause when it
-        refused a request. The value is never set below the default maximum.
+        """Set the maximum backoff for `job` to `most_s`. The value comes from a refusal, in which a
+        peer can say how long to pause between requests. The maximum is never set below the default
+        maximum.
 
         Only the job's leader is allowed to change the maximum, so this does nothing if the refused
         request went to another peer.

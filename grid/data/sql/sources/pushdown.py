@@ -108,10 +108,11 @@ class _StatementWriter:
     """True if the query uses `now()` or a similar function.
 
     Any constant in the plan might then have been computed from the current time. The query runs
-    some time after this plan was made, and by then such a constant has a later value. A test such
-    as `day >= constant` stays safe, because the plan's earlier value only fetches extra rows. If
-    this field is true, we therefore pass on a comparison only if it is such a lower bound. The
-    bound must be a date or timestamp.
+    some time after this plan was made, and computes such a constant again. We assume that the
+    constant can only move forward, as `now() - interval '1 day'` does. A test such as `day >=
+    constant` then stays safe, because the plan's earlier value only fetches extra rows. If this
+    field is true, we therefore pass on a comparison only if it is such a lower bound. The bound
+    must be a date or timestamp.
     """
 
     def statement(self, scans: list[Any]) -> Statement:
