@@ -8,7 +8,7 @@ The modules behind the public names:
 
 - `calls.py` has `map`, `submit`, `options`, `put` and `slots`, and `executor.py` has `Executor`.
 - `files.py`, `storing.py` and `scratch.py` handle input, stored and temporary files.
-- `refs.py` has `Ref`, and `ref_cache.py` caches the objects that Refs stand for.
+- `refs.py` has `Ref`, and `ref_cache.py` caches the object that each `Ref` stands for.
 - `checkpoints.py` has `resume` and `checkpoint`, and `connect.py` has `connect`.
 - `context.py` has `context` and `output`, and `errors.py` has the exceptions.
 

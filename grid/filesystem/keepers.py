@@ -7,12 +7,13 @@ original and each branch are called histories. Confirming a branch makes it perm
 allowed only when the original cannot still be in use elsewhere.
 
 A branch starts from a survivor's Raft log, and the voters in that log are the branch's old voters.
-It is not enough that most of them answer again. That log may be outdated, and those voters may
-since have handed the catalogue to other peers. Every peer, even one without a replica, therefore
-stores the members of the last confirmed group that it heard from. These members are called the
-keepers. To confirm a branch, a majority of its old voters must answer. Each of those voters
-remembers a group of keepers, and a majority of each such group must answer too. The same rule
-applies in turn to the groups that those keepers remember.
+Answers from most of them do not prove that the original is out of use. That log may be outdated,
+and those voters may since have handed the catalogue to other peers.
+
+Every peer, even one without a replica, therefore stores the members of the last confirmed group
+that it heard from. These members are called the keepers. To confirm a branch, a majority of its old
+voters must answer. Each of those voters remembers a group of keepers, and a majority of each such
+group must answer too. The same rule applies in turn to the groups that those keepers remember.
 
 For example, C is switched off while the voters are A, B and C. The catalogue later moves to D, E
 and F. If C returns while all the others are unreachable, it opens a branch. A and B answer later,

@@ -253,8 +253,8 @@ class Repair:
 
 
 class _Batches(AsyncIterator[tuple[T, ...]]):
-    """Iterates over a list in batches that fit into a message. Other tasks, such as Raft's
-    heartbeats, can run between the batches.
+    """Iterates over a list in batches that fit into a message. Other trio tasks, such as the one
+    that sends Raft's heartbeats, can run between the batches.
     """
 
     def __init__(self, items: Sequence[T]) -> None:

@@ -6,9 +6,9 @@ script in a process called the *driver*, and serves the script's calls. When the
 run stores the files that the script has left, and writes the outcome.
 
 A submitted job has a replicated log, and the run writes the job's events to this peer's replica of
-that log. If the log already has events, an earlier leader has died. The script is then *replayed*:
-it runs again, and its calls are answered with the recorded results. A job from `grid.connect` has
-no log, and exists only on this peer.
+that log. If the log already has events, an earlier leader has died or resigned. The script is then
+*replayed*: it runs again, and its calls are answered with the recorded results. A job from
+`grid.connect` has no log, and exists only on this peer.
 
 - Whatever goes wrong, the job gets exactly one outcome, and that outcome is on disk before it is
   reported. A run that has lost the leadership writes no outcome, because the next leader will.

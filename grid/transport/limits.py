@@ -10,7 +10,7 @@ from typing import Final
 
 PROTOCOL_VERSION: Final = 2
 """The version that a handshake starts with. It is sent unencrypted, so that peers of different
-versions can report the mismatch, and the handshake authenticates it.
+versions can report the mismatch. The rest of the handshake authenticates the version.
 """
 
 CONNECT_S: Final = 5.0
@@ -42,8 +42,9 @@ cipher instead of one.
 WRITE_BYTES_TARGET: Final = 64 << 10
 """Small messages are combined into one write to the socket until they reach this size."""
 REKEY_RECORDS: Final = 1 << 16
-"""The number of records after which the key changes. One AES-GCM key then encrypts at most about 68
-GiB, well below the safe limit of 2**38 bytes.
+"""The number of records after which the key changes. One AES-GCM key then encrypts at most
+`REKEY_RECORDS * RECORD_BYTES_MAX` bytes, or about 68 GiB. That is well below the safe limit of
+2**38 bytes (256 GiB).
 """
 RECEIVE_BYTES: Final = 64 << 10
 """The size of a read from the socket, which is large enough for many small records."""
@@ -108,8 +109,8 @@ At this rate, even a full queue of `HALF_OPEN_MAX` handshakes is started within 
 before any of them times out (`HANDSHAKE_S`).
 """
 HANDSHAKES_OF_ALL: Final = (250.0, 512)
-"""The rate per second and the burst size for non-members' handshakes from all hosts together. They
-cost about a quarter of a core.
+"""The rate per second and the burst size for non-members' handshakes from all hosts together. At
+this rate, the handshakes take about a quarter of a core.
 """
 OPENING_BYTES: Final = 1_200
 """The size of the padding in a handshake's first message.
@@ -144,7 +145,7 @@ doubled for each failure, with random jitter.
 
 BLOB_CHUNK_BYTES: Final = 1 << 20
 """The maximum number of bytes of a blob in one request. This amount fits into one encrypted record,
-and it is the unit in which the blob store verifies data (a BLAKE3 chunk group).
+and it is the unit in which the blob store verifies data.
 """
 BLOB_READS_MAX: Final = 16
 """The maximum number of blob requests in flight to one peer. Their answers take up to 16 MiB of

@@ -39,13 +39,13 @@ from grid.api.folders import sqlite_wal
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 """The kinds of change within the job's folder. Their numbers are pickled, so keep the order.
 
-- WHOLE: a file was created or overwritten.
-- APPENDED: bytes were added to the end of a file.
-- EDIT: a file was changed in place, so its new contents depend on its old ones.
-- FOLDER: a folder was created, or its mode was changed.
-- LINK: a symbolic link was created.
-- REMOVED: a file, link or folder was removed.
-- DEFERRED: a file's contents are in a blob (a file that the grid stores under its hash). The blob
+- `WHOLE`: a file was created or overwritten.
+- `APPENDED`: bytes were added to the end of a file.
+- `EDIT`: a file was changed in place, so its new contents depend on its old ones.
+- `FOLDER`: a folder was created, or its mode was changed.
+- `LINK`: a symbolic link was created.
+- `REMOVED`: a file, link or folder was removed.
+- `DEFERRED`: a file's contents are in a blob (a file that the grid stores under its hash). The blob
   is downloaded only if a task needs the file.
 """
 PRINTED: Final = -1

@@ -4,8 +4,8 @@ The peer is the grid's daemon. `fs.py` builds the requests, and this module send
 routes:
 
 - If the peer runs the script or task, that process already has a socket to the peer and uses it.
-- Any other process, such as a command or a plain `python job.py`, connects to the peer's control
-  socket. That socket serves only processes of the user who runs the peer.
+- Any other process, such as a `grid` command or a plain `python job.py`, connects to the peer's
+  control socket. That socket serves only processes of the user who runs the peer.
 
 File contents are not sent over either socket. They are passed as files in a folder that both
 processes can access.
@@ -69,8 +69,8 @@ def _job() -> Session | None:
     """Return this process's session (its connection to the grid), or None if the process has no
     session that is connected to a daemon.
 
-    The session's module is taken from `sys.modules` instead of being imported, so that commands
-    don't have to load it.
+    The session's module is taken from `sys.modules` instead of being imported, so that `grid`
+    commands don't have to load it.
     """
     current: Any = sys.modules.get("grid.api.session.current")
     session: Session | None = (

@@ -191,8 +191,10 @@ def _make_handler(
 
 
 def _emit_and_close(handler: logging.FileHandler, record: logging.LogRecord) -> None:
-    """Write the record and close the log file. The file is not kept open, because another file may
-    take its place before the next task runs.
+    """Write the record and close the log file.
+
+    Between tasks, the worker updates its copy of the job's folder, which may replace the log file.
+    A stream that was kept open would then still write to the old file.
     """
     type(handler).emit(handler, record)
     if handler.stream is not None:

@@ -36,7 +36,9 @@ GONE_SHOWN_S: Final = 3600.0
 """The time for which `grid status` lists a machine that is gone."""
 NAMES_MAX: Final = 4_096
 CHANGES_REPORTED_MAX: Final = 8
-"""The number of jobs that one check reports by name. A script may submit hundreds each second."""
+"""The number of jobs that one check reports by name. A program that submits jobs in a loop may
+create hundreds of jobs each second.
+"""
 NEWS_CHARS_MAX: Final = 1_000
 NEWS_MAX: Final = 64
 """The number of recent lines that are kept, which is more than fit on a screen."""

@@ -273,11 +273,13 @@ class ReplicatedRun(JobRun):
     # ---- helpers (the peers that run the job's tasks) ----
 
     def hold(self, peer: PeerId, message: Message) -> None:
-        """Queue a helper's message until the job's workspace is ready."""
+        """Queue a helper's message until the job's workspace (its folder, packages and processes on
+        this machine) is ready.
+        """
         if isinstance(message, Claims) and message.blocked:
             self._note_complaint(peer, message.blocked)
-        # `Claims` and `Completed` messages are dropped while the job waits. Helpers keep resending
-        # them, so they would pile up in the queue.
+        # A helper's heartbeats (`Claims`) and results (`Completed`) are dropped while the job
+        # waits. Helpers keep resending them, so they would pile up in the queue.
         if self.search is None or not isinstance(message, Claims | Completed):
             super().hold(peer, message)
 

@@ -34,9 +34,9 @@ GRANT_S: Final = 0.5
 normally runs one task at a time.
 """
 AHEAD_TASKS_MAX: Final = 2048
-"""The maximum number of tasks that a helper may hold. A helper can produce tiny results faster than
-the leader hashes them. Without a limit, its heartbeats would be delayed behind a long queue of
-results.
+"""The maximum number of tasks that a helper may hold. The leader compares results by their hashes,
+and a helper can produce tiny results faster than the leader can hash them. Without a limit, the
+helper's heartbeats would be delayed behind a long queue of results.
 """
 UNANSWERED_MAX: Final = 3
 """The user is notified when more than this many requests for one check are unanswered."""

@@ -193,7 +193,8 @@ class Transfer:
         """
         starts = iter(range(0, length, CHUNK_BYTES))
         errors: list[Exception] = []
-        # The lock keeps several tasks from searching for more holders at once.
+        # The lock keeps the concurrent calls of `read_chunks` from searching for more holders at
+        # the same time.
         choosing = trio.Lock()
 
         async def read_chunks() -> None:

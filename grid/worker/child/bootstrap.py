@@ -86,9 +86,9 @@ class Spawning:
 
         def add(call: patches.Call) -> None:
             if call.error is None:
-                # The name is "ignore" when multiprocessing starts its fork server. That server
-                # would import the job's script before our finders are installed, so remove the keys
-                # that make it do so.
+                # The argument `name` is "ignore" when multiprocessing starts its fork server. That
+                # server would import the job's script before our finders are installed, so remove
+                # the keys that make it do so.
                 if call.argument(0, "name") == "ignore":
                     call.result.pop("init_main_from_path", None)
                     call.result.pop("init_main_from_name", None)
