@@ -20,8 +20,8 @@ which say which certificates are still valid.
   10:05, and the inviter signs neither admission. B's certificate then becomes void when the sides
   meet.
 - A new member must be able to learn a statement even if the signer's certificate has since expired.
-  Such a statement is accepted only from a sender that has the `INVITE` role (the `vouched`
-  argument).
+  Such a statement is accepted only from a sender that has the `INVITE` role (see the `vouched`
+  argument of `Roster.take`).
 - Each kind of statement has its own size quota, and this peer's own statements have separate
   quotas. A flood of other statements therefore cannot keep out a revocation or the machines that
   this peer invites.
@@ -382,8 +382,9 @@ class Roster:
     def _in_order(self, statements: list[Statement]) -> bytes:
         """Encode the first page of `statements`, in an order in which the receiver can accept them.
 
-        Admissions are sorted by rank. If a losing admission came first, a new member could reject
-        the winning one as too late to dispute the invite (see `DISPUTE_S`).
+        Admissions are sorted by rank. Suppose that two admissions compete for an invite's last use,
+        and the void one came first. A new member could then reject the valid one as too late to
+        dispute the invite (see `DISPUTE_S`).
         """
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]

@@ -18,7 +18,9 @@ from grid.filesystem.messages import Health, List, Page, Row, Status
 from grid.filesystem.plan import COPIES
 
 PAGE_ROWS: Final = (1 << 20) // (PATH_BYTES_MAX + 2 * FILE_BYTES)
-"""The number of rows in a page. A page then fits into a message even with the longest paths."""
+"""The number of rows in a page. It is chosen so that a page fits into a message even if every path
+has the maximum length.
+"""
 LISTINGS_MAX: Final = 32
 """The maximum number of partly read listings that are kept. Beyond this number, the oldest listing
 is dropped, and the client that was reading it must start again.

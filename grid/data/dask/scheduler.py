@@ -4,9 +4,9 @@ We reuse `get_async`, the loop behind Dask's local schedulers, and give it a `su
 starts tasks on the grid instead of in a pool.
 
 - A script that is restarted after a failure can reuse recorded results only if it makes the same
-  calls. If a node waited for a free worker, the calls would depend on the size of the grid. A node
-  is therefore submitted as soon as its inputs are ready. The calls must not depend on Dask's random
-  keys either, so `nodes.py` replaces those.
+  calls. If a node waited for a free worker, the order of the calls would depend on the number of
+  workers, which can change between runs. A node is therefore submitted as soon as its inputs are
+  ready. The calls must not depend on Dask's random keys either, so `nodes.py` replaces those.
 - A large result stays on the machine that computed it. The script receives only a reference, unless
   the user asked for that result.
 - Trivial nodes run in the script: aliases, constants, and nodes that select one item of a result

@@ -107,8 +107,8 @@ class GridCommands:
                     nursery.start_soon(ask, contact)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
-            # A machine that we have lost contact with is shown as "gone", unless it has just
-            # answered. Such a machine is left out if it has no row yet and another row has its
+            # A lost machine (one that we have lost contact with) is shown as "gone", unless it has
+            # just answered. A lost machine is left out if it has no row yet and another row has its
             # name. It has then probably rejoined with a new identity.
             if (
                 rows[peer]["state"] == "silent"

@@ -396,8 +396,7 @@ class HostedJobs:
             run.abandon()
 
     def changed(self, replica: Replica) -> None:
-        """Announce the job to other peers again. The set of replicas has changed, or their support
-        for the leader has.
+        """Announce the job again after a change in its replicas or in their support for the leader.
 
         An announcement includes the replicas' signed endorsements of the leader, so it must be
         renewed when the endorsements change.

@@ -10,8 +10,8 @@ Before using the feature, the script or one of its tasks sends `wire.Need` to th
 waits for the reply. The leader first takes these steps:
 
 1. It copies the job's inputs and checkpoints to the replicas that have the feature.
-2. It enters the need in its table (`grid.protocol.gossip.needs`). From then on, a peer that lacks
-   the feature gets no replica and no tasks.
+2. It adds the need to its table of needs (`grid.protocol.gossip.needs`). From then on, a peer that
+   lacks the feature gets no replica and no tasks.
 3. It takes back the tasks of such peers. It announces the need to the other helpers (the peers that
    run the job's tasks).
 4. It waits until `grid.replication` has replaced or dropped the replicas that lack the feature, and

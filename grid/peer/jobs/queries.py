@@ -11,8 +11,8 @@ tries these places in order:
 4. The other known replicas.
 5. Other connected peers, which may have become replicas without an announcement.
 
-Replicas report only what is committed to the log, so their answers are safe to use. That holds
-while the job has no leader, and after the job has ended. Only the first two places are tried for
+Replicas report only what is committed to the log, so their answers are safe to use, even
+while the job has no leader or after the job has ended. Only the first two places are tried for
 "cancel". If no place answers, the search starts again at the next announcement or after `RETRY_S`.
 
 - A peer that is not known to be a replica must first prove that it is or was one.

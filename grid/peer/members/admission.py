@@ -63,10 +63,11 @@ LOOKUPS: Final = (20.0, 10)
 costs other members about thirty datagrams.
 """
 LOOKUPS_MAX: Final = 64
-"""The maximum number of queued or running lookups of unknown invites. The transport handles at most
-`JOINS_MAX` joining machines at once, and this limit is half of that number. An attacker might send
-a flood of fake invites, each of which needs a lookup. With this limit, those lookups occupy at most
-half of the places. The rest stay available for invites that this peer already knows.
+"""The maximum number of queued or running lookups of unknown invites.
+
+This peer handles at most `grid.transport.limits.JOINS_MAX` join requests at once, and this limit is
+half of that number. An attacker might send a flood of fake invites, each of which needs a lookup.
+With this limit, half of the capacity stays available for invites that this peer already knows.
 """
 ASK_AGAIN: Final = "ask for a new one (`grid invite` prints it)"
 log = logging.getLogger(__name__)

@@ -131,9 +131,9 @@ class MemberCommands:
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
-        # A revocation holds at most `KEYS_MAX` keys. Any further machines lose their membership
-        # anyway. They were admitted through a revoked machine, and the revocation doesn't list them
-        # as kept.
+        # A revocation holds at most `KEYS_MAX` keys. The machines whose keys don't fit lose their
+        # membership anyway. They were admitted through a revoked machine, and that makes their
+        # certificates invalid unless the revocation lists them as kept.
         keys = (target, *root, *plan.going)[:KEYS_MAX]
         with _recording():
             self.sync.add(

@@ -39,8 +39,9 @@ def convert(home: Home, disk: Disk) -> None:
     # unknown, so no list is written.
     except (FileNotFoundError, codec.CodecError):
         return
-    # A machine that joined with --same-owner trusts its owner's machines by default. That default
-    # applies only while there is no list, so the new list must include it.
+    # A machine that joined through `grid invite --same-owner` belongs to the same person as its
+    # inviter, and trusts that person's machines by default. That default applies only while there
+    # is no list, so the new list must include it.
     names = {OWNER: GROUPS[OWNER]} if chain and chain[-1].owner != peer_id(chain[-1].key) else {}
     contacts = [contact.id.hex() for contact in SavedContacts(home.contacts).load()]
     for word in map(str, words):

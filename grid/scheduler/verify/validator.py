@@ -1,4 +1,4 @@
-"""Decides which results of a job with `--verify` are checked, by which peer, and when they count.
+"""Decides which results `--verify` checks, which peer checks them, and when a result is accepted.
 
 Each run of a task is a *vote* for the hash of its result, and the votes on one task form a
 *ballot*. The peer that ran the task first is the ballot's *author*. A *checker* is a peer that is
@@ -154,9 +154,9 @@ class Validator:
         return max(0, max(self.mode.probation, 2 * slots) - self._authored[peer])
 
     def take(self, stage: int, votes: Mapping[int, Vote], now: Conditions) -> list[Decision]:
-        """Add one peer's votes on unsettled tasks, and return the decisions that follow from them.
+        """Add one peer's votes, and return the decisions that follow from them.
 
-        `votes` is keyed by task.
+        `votes` is keyed by task, and holds only tasks whose outcome is not final yet.
         """
         ballots = self.ballots.setdefault(stage, {})
         escrows = self._escrows[stage]

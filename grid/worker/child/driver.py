@@ -77,7 +77,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
 
 
 def _renew_streams() -> None:
-    """Replace the standard streams that were inherited from the forking process. The new stdout and
+    """Replace the standard streams that the driver inherited when it was forked. The new stdout and
     stderr are line-buffered.
     """
     for name, fd, mode in (("stdin", 0, "r"), ("stdout", 1, "w"), ("stderr", 2, "w")):

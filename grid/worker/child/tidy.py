@@ -87,8 +87,11 @@ def finish(alone: bool) -> None:
     """Wait for the threads that a task has left running, because they may still write or print.
 
     Python does the same when a program ends. Subprocesses are not waited for, because they may
-    never exit. `alone` means that the worker has a private copy of the job's files. In that case,
-    files that a subprocess writes after its task has ended are lost, so a warning is printed.
+    never exit.
+
+    `alone` means that the worker has a private copy of the job's files. The files that a task
+    writes there are collected when the task ends. A subprocess that is still running may write
+    files too late for that, so a warning is printed.
     """
     for thread in threading.enumerate():
         if (

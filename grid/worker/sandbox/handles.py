@@ -53,8 +53,9 @@ class _OverdueError(Exception):
 
 
 class Handles:
-    """One measurement of a job's unnamed files on one device, and of its pipes and sockets.
+    """One measurement of a job's unnamed files, pipes and sockets.
 
+    A file's size is counted only if the file lies on the file system whose `st_dev` is `device`.
     Call `add` for each process, and then read the totals. The calls block.
     """
 

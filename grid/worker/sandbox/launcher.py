@@ -16,7 +16,7 @@ The daemon starts it for every sandbox, with the command line that `sandbox.py` 
   limits the number of processes that root can create.
 - It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
   `--die-with-parent` takes effect only late in the setup. If the parent died before that point,
-  bubblewrap's child would wait for it forever.
+  bubblewrap's child would wait forever for the setup to continue.
 """
 
 import ctypes
