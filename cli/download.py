@@ -55,8 +55,8 @@ class FileList:
         self._count(self._named)
         packs = Packs(client, job)
         for entry in entries:
-            # In a placeholder, "start" is the number of files on the page, or 0 if the entry is not
-            # a page. "whole" is the page's size in bytes.
+            # A placeholder refers either to a page or to stored file contents. For a page, "start"
+            # is its number of files and "whole" is its size in bytes. Otherwise "start" is 0.
             if entry["name"] == listing.STAND_IN and entry["start"]:
                 if entry["whole"] > listing.PAGE_BYTES_MAX:
                     raise _damaged(f"one of its pages has {entry['whole']} bytes")

@@ -21,8 +21,9 @@ from dht.core.codec import encode
 from dht.core.datagram import TOKEN_BYTES
 
 SLOT_S = 60.0
-"""The length of a time slot. A token stays valid for between one and two slots. A sender therefore
-rarely needs a new token. Yet the token expires soon after the sender has left its address.
+"""The length of a time slot. A token stays valid for between one and two slots. That is long enough
+that a sender rarely needs a new token. It is also short enough that a sender who moves to another
+address cannot use the old token for long.
 """
 
 

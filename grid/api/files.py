@@ -52,7 +52,9 @@ from grid.ipc.patterns import (
 )
 
 HOLDERS_KNOWN_MAX = 200_000
-"""The size above which `_holders` is cleared. It equals the limit on files in `grid://`."""
+"""The number of entries above which `_holders` is cleared. `grid://` can hold about this many
+files.
+"""
 _holders: dict[str, tuple[str, ...]] = {}
 """The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
 

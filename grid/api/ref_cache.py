@@ -87,8 +87,8 @@ class RefCache:
         """True while the running tasks may get objects unchecked."""
         self.overhead_s = 0.0
         """The time spent on the first two loads of each object, and on the comparisons made while
-        `checks_late` is true. Many short tasks share these costs. Two loads count because an object
-        is reused only after its second load.
+        `checks_late` is true. These costs are paid once for many short tasks, so they are not part
+        of any one task. Two loads count because an object is reused only after its second load.
 
         The worker subtracts this value from the measured time of its tasks, and then resets the
         value. Otherwise the tasks would seem slow and be sent in small batches. Each batch needs

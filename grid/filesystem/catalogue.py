@@ -19,14 +19,15 @@ this as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
 - Each catalogue has a *clock*, a version vector that summarises all the dots that it has seen.
 
 If the other side lacks a file although its clock covers the file's dot, that side removed the file.
-If its clock does not cover the dot, the file is new. For example, both sides start with the file a.
-Side 1 removes a, while side 2 writes b. Side 1 has seen the dot of a but not the dot of b, so the
-merged catalogue contains only b.
+If its clock does not cover the dot, the file is new. For example, both sides start with the file
+`a`. Side 1 removes `a`, while side 2 writes `b`. Side 1 has seen the dot of `a` but not the dot of
+`b`, so the merged catalogue contains only `b`.
 
 A merge does not lose concurrent writes. If both sides wrote different contents to one path, the
-incoming file goes to `lost+found`. A peer with only the worker role may run tasks but not submit
-jobs. It is less trusted and could invent a history. A merge of such a peer's catalogue is therefore
-not allowed to destroy files. Any file that would be removed or replaced goes to `lost+found` too.
+incoming file goes to `lost+found`. The incoming catalogue may come from a peer that is allowed to
+run tasks but not to submit jobs. Such a peer is less trusted and could invent a history. A merge of
+such a peer's catalogue is therefore not allowed to destroy files. Any file that would be removed or
+replaced goes to `lost+found` too.
 """
 
 from __future__ import annotations

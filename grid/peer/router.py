@@ -1,8 +1,8 @@
 """Passes each message from another peer to the handler for its type.
 
 The mesh (this peer's set of encrypted connections to other peers) calls `MessageRouter` for
-everything that it receives. `Peer` fills in the router's tables of handlers. `JobMessages` is the
-handler for most messages about running jobs.
+everything that it receives. `Peer`, the daemon's main class, fills in the router's tables of
+handlers. `JobMessages` is the handler for most messages about running jobs.
 
 - A message that breaks a rule is counted and dropped, but the connection stays open. The sender may
   be honest and merely late: the job may have ended, or may have a new leader.

@@ -94,7 +94,8 @@ UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
 GIVEN_UP_MAX: Final = 64
 """The number of abandoned groups that this peer remembers. A group is abandoned if founding it
 fails, and its members are then told to stop. A member that missed this request is told again when
-it contacts this peer. That happens soon, so a short memory is enough.
+it contacts this peer. That happens soon, so only the most recently abandoned groups need to be
+remembered.
 """
 log = logging.getLogger(__name__)
 

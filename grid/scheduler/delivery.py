@@ -6,8 +6,9 @@ delivers its results in the order of its tasks, without gaps. An unordered stage
 they arrive. Each task is delivered once.
 
 The reader may be slow, so there is flow control. The credit (`CREDIT_BYTES`) limits how many bytes
-can be sent but not yet consumed. Delivery pauses at that limit. The last item before the pause may
-exceed the credit, so an item of any size can be delivered.
+can be sent but not yet consumed. Delivery pauses at that limit. Results are sent in *items*, each
+of which holds the outcome of consecutive tasks. The last item before the pause may exceed the
+credit, so an item of any size can be delivered.
 
 This module does no I/O, and never looks inside an item.
 """

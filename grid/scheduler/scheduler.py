@@ -113,7 +113,7 @@ class Scheduler(Dispatcher):
         return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:
-        """Do one heartbeat's housekeeping, and return the lost tasks that were queued again."""
+        """Do the periodic housekeeping, and return the lost tasks that were queued again."""
         if self.replayer is not None:
             self.replayer.sweep()
         if self._retired:
@@ -154,7 +154,7 @@ class Scheduler(Dispatcher):
             del self._retired[index]
 
     async def watch(self) -> None:
-        """Call `sweep` once per heartbeat until cancelled.
+        """Call `sweep` every `limits.HEARTBEAT_S` seconds until cancelled.
 
         A job that has a `Helpers` object does not need this, because that object calls `sweep`.
         """
@@ -200,7 +200,7 @@ class Scheduler(Dispatcher):
         """Cancel the calls of a local worker that is gone."""
         self.close_child(worker)
 
-    # ---- tasks that make stages, on any peer ----
+    # ---- tasks that make calls, on any peer ----
 
     def relay_from(
         self,

@@ -19,8 +19,8 @@ that stage.
 """
 
 BLOBS_MAX: Final = 1 << 17
-"""The number of blobs that can be counted at once, which takes about 40 MB. Once it has been
-reached, new blobs are neither counted nor freed.
+"""The number of blobs that can be counted at once. This many counts take about 40 MB of memory.
+Once the limit has been reached, new blobs are neither counted nor freed.
 """
 TASKS_MAX: Final = 8
 """The maximum number of tasks that are remembered as having stored the same blob.

@@ -27,8 +27,9 @@ STEAL_RANGES_MAX = 64
 and this limit keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
-"""The least duration assumed for a task. If no stage has an estimate, all tasks get this duration.
-Stealing a share of the queued run time then takes the same share of the tasks.
+"""The least duration assumed for a task. A stage that has not been timed yet has an estimate of 0,
+so its tasks get this duration. If that applies to all stages, stealing a share of the queued run
+time takes the same share of the tasks.
 """
 
 

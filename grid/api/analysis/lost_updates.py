@@ -137,7 +137,8 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
     can change it and the script may read it afterwards.
 
     The result may also include the special names `ARGUMENT`, `PRIVATE` and `uses.OBJECT`, which are
-    not names of variables.
+    not names of variables. `uses.OBJECT` stands for the object of a built-in method, such as the
+    list in `results.append`.
     """
     names = {
         name

@@ -57,8 +57,9 @@ def _not_opened(call: patches.Call, error: OSError, setup: wire.Setup) -> str:
     if not sandbox_messages.hides(path, setup.sandbox):
         return ""
     if access := ":rw" if call.argument(1, "mode", "r").strip("rbt") else "":
-        # The note must say that write access is needed. The error doesn't record the mode of the
-        # `open` call, so later code can't know that. We therefore add the note here.
+        # If the job doesn't catch this error, the error's note must say that write access is
+        # needed. The error doesn't record the mode of the `open` call, so later code can't know
+        # that. We therefore add the note here.
         error.add_note(sandbox_messages.hidden_path_message(path, setup, access))
     return sandbox_messages.hidden_path_message(path, setup, access, by_folder=True)
 

@@ -3,7 +3,7 @@
 This code runs in the job's own processes and enforces nothing. A sandbox hides most of the
 machine's files in two ways. A private folder, such as /tmp or the home, is replaced with one that
 starts empty. A facade is a folder that hides its real contents, and shows only the paths to visible
-folders. For example, a folder is visible if the machine's owner has shared it with `--share`. To a
+folders. The visible folders include those that the machine's owner has shared with `--share`. To a
 script, hidden files simply seem not to exist, so this module follows these rules:
 
 - An error that the sandbox may have caused gets a note, which says what to type to fix it.

@@ -74,8 +74,8 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
 
     The standard function is used if any future is not the grid's. It is also used if a future has
     `waits_in_session` set. That flag means that there may be no other thread to read the future's
-    result from the grid's connection, so the waiting thread must do it. This function only sleeps
-    on a plain queue, so the thread might never wake.
+    result from the grid's connection, so the waiting thread must do it. Our version only sleeps on
+    a plain queue and doesn't read the connection, so with such a future it might wait forever.
     """
     futures = set(fs)
     if not all(

@@ -89,7 +89,8 @@ class Stage:
         task.
         """
         body, count = self.body, self.tasks_max
-        # A join can produce many rows from a small input, so it keeps all its tasks.
+        # A join can produce many rows from a small input, so the number of tasks is not reduced for
+        # a stage with a join.
         if coalesce and not body.kinds & {*JOINS}:
             count = min(count, 1 + body.input_bytes // TASK_BYTES_MIN)
         shares = _shares(body, count)
@@ -123,7 +124,7 @@ class Cutter:
         if node.kind == Kind.REPARTITION:
             is_hashed = get(get(node.settings, plan.PARTITIONING), plan.HASH)
             # A shuffle doesn't preserve the order of rows, and operators above may rely on that
-            # order.
+            # order. A repartition that must keep the order therefore does not end a stage.
             keeps_order = "_order=true" in node.text
             return self._end(node, shuffles=True) if is_hashed and not keeps_order else node
         if not node.collects or node.inputs[-1].partitions == 1:

@@ -185,8 +185,8 @@ def prepared(text: str, known: Iterable[str]) -> str:
 
     We want unquoted names to be case-insensitive. DataFusion can either fold them to lower case,
     which makes a column `Price` unreachable, or take them literally. We use the literal mode, and
-    respell each name here to match its declaration. `known` has the names of the tables and
-    columns.
+    respell each name here to match the table, column or alias that it refers to. `known` has the
+    names of the tables and columns.
 
     This function also removes calls such as `read_csv(...)` around paths, and evaluates sums of
     decimal literals exactly.

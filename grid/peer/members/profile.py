@@ -1,9 +1,9 @@
 """Describes this peer to other peers, and decodes their descriptions.
 
 A peer has two descriptions. Its *hello* is sent when a connection opens, and has its address, name,
-version, policy and features. Its *info* is sent in a DHT datagram on request, and is the peer's row
-in `grid status`. The info includes the peer's slots, which are the units of its capacity: a task
-normally takes one.
+version, policy (whose jobs it runs) and the optional protocol features that it supports. Its *info*
+is sent in a DHT datagram on request, and is the peer's row in `grid status`. The info includes the
+peer's slots, which are the units of its capacity: a task normally takes one.
 """
 
 from __future__ import annotations
@@ -182,7 +182,8 @@ def _dialable(address: Address) -> Address:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             # Connecting a UDP socket sends nothing, but makes the kernel choose the outgoing
-            # interface. The address is reserved for documentation (RFC 5737).
+            # interface. 192.0.2.1 is reserved for documentation (RFC 5737), so it belongs to no
+            # real host.
             probe.connect(("192.0.2.1", 9))
             return probe.getsockname()[0], port
         # This network has no default route, so any interface other than loopback is used.

@@ -6,9 +6,9 @@ tasks. Peers can pass tasks to each other without asking the leader, because the
 show where those tasks are. Tasks are numbered within their *stage*, such as one `map` call.
 
 - Once per heartbeat, the leader looks for unclaimed tasks. This search is called a *sweep*. A task
-  is queued again if it was unclaimed in `CLAIM_MISSED_MAX` consecutive sweeps. A single miss might
-  just mean that the task is moving between two peers.
-- A peer loses its claims when it disconnects, or when it is silent for `LEASE_HEARTBEATS`
+  is queued again if it was unclaimed in `limits.CLAIM_MISSED_MAX` consecutive sweeps. A single miss
+  might just mean that the task is moving between two peers.
+- A peer loses its claims when it disconnects, or when it is silent for `limits.LEASE_HEARTBEATS`
   heartbeats.
 - Tasks count as claimed as soon as the leader *grants* (assigns) them to a peer. They are therefore
   not queued again just because the peer's first heartbeat is late.

@@ -65,8 +65,8 @@ class Granted(GrantTable):
     def allows(self, peer: PeerId, stage: int, lo: int, hi: int) -> bool:
         """Return True if the peer may report on tasks [lo, hi) of the stage.
 
-        The leader itself may always report. It may hold tasks from its time as a helper, but it
-        checked their grants when they arrived.
+        The leader itself may always report. This includes tasks that it got as a helper before it
+        became the leader, because it checked their grants when they arrived.
         """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
