@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 class Command(NamedTuple):
-    """The location of a command's function. The help lists the command under the heading
-    `panel`.
+    """The location of a command's function. `panel` is the heading under which the help lists the
+    command.
     """
 
     module: str

@@ -135,7 +135,7 @@ class Node:
 
         The node tries all `bootstrap` addresses and the contacts that a previous run saved, and it
         keeps trying while it has no contact. `ready` is set when the first of them answers, or when
-        the first round ends without an answer.
+        each of them has been tried once without an answer.
 
         Raises `OSError` if the address cannot be bound, and `MembershipError` if this peer's own
         certificate is invalid.

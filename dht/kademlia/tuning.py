@@ -17,8 +17,9 @@ class Tuning:
     """A contact (a peer in the routing table) is not pinged if it was heard from within this time.
 
     A contact is removed after three unanswered requests in a row. Each takes at least 0.7 s to time
-    out. With the defaults, a dead peer is removed after 5 to 9 s. That time consists of the wait
-    for its next ping, the three timeouts, and one pause of `second_miss_after_s`.
+    out. With the defaults, a dead peer is removed after 5 to 9 s. The wait for its next ping takes
+    about 3 s, the three timeouts take at least 2.1 s, and one pause of `second_miss_after_s` takes
+    0.8 s. The total varies, because pings are rate-limited and are sent at slightly random times.
     """
     pings_per_s: float = 7.0
     """The ping rate of a node with up to 20 contacts. Each contact is then pinged about every 3 s,

@@ -11,7 +11,8 @@ the background.
 - A damaged copy is downloaded again from another peer. If all copies are damaged, the blob is
   assembled from their undamaged chunks.
 
-Each peer repairs its own copies, so repairs continue while the file system has no leader.
+Each peer repairs its own copies. Repairs therefore continue even while the peers that replicate the
+file system's table of paths have no Raft leader.
 """
 
 from __future__ import annotations

@@ -41,8 +41,8 @@ from grid.protocol.signed import GRANT_DOMAIN, Grant, Signed, open_signed
 
 LINKS_MAX: Final = 128
 """The maximum number of grants in one chain. Verifying that many takes 10 ms. A helper passes on
-about half of a range at a time, so ten grants shrink a range about a thousandfold. Few chains are
-longer than that.
+about half of a range at a time, so ten grants shrink a range about a thousandfold. Few chains
+therefore have more than ten grants.
 """
 CHAIN_BYTES_MAX: Final = 128 << 10
 """The largest total size of a chain's grants. A chain must fit into one message together with the

@@ -251,8 +251,9 @@ async def collect_endorsements(
     def publish() -> None:
         """Take over once a majority has signed, and update the proof when more have signed.
 
-        Further signatures help peers outside the group. Such a peer checks the proof against the
-        voters that it already knows. It might know only one voter.
+        Further signatures help peers outside the group. Such a peer accepts the proof only if a
+        voter that it already knows has signed. That voter might not be among the first majority to
+        sign.
         """
         nonlocal published
         if 2 * len(found) > len(voters) and len(found) > published and replica.voters == voters:

@@ -227,7 +227,8 @@ class Replica:
 
         A new branch is provisional, and its output is held back until the branch is confirmed. That
         happens when most of the old branch's voters have joined it, or after a timeout. For a
-        confirmed branch, the field `shown` is updated to say that the output may be shown.
+        confirmed branch, the field `Branch.shown` of the returned copy is set to say that the
+        output may be shown.
         """
         branch = self.info.branch
         if self.empty or self.job_state.provisional is not None:
@@ -448,9 +449,9 @@ class Replica:
         lack the feature only if its machine was later downgraded to an older release. The replica's
         journal stays on disk.
         """
-        # `add` raises RefusedError if the job already requires too many features. The limit is far
-        # above the number of features that this release has. This peer then lacks some of them and
-        # is barred from the job anyway, so the error can be ignored.
+        # `add` raises RefusedError if the job requires too many features. The limit is far above
+        # the number of features that this release has. Such a job therefore requires features that
+        # this peer lacks. The peer is barred from the job anyway, so the error can be ignored.
         with suppress(RefusedError):
             self.needs.add(self.spec, needs)
         if missing := [name for name in needs if name not in self.needs.own]:

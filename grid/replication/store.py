@@ -78,7 +78,7 @@ class ReplicaStore:
     def set_aside(self, place: Path, reason: str) -> Path:
         """Move an unreadable journal to a folder from which it is not loaded. Return the new path.
 
-        If only the journal were moved, the job's description and output would later be deleted as
+        If an unfinished job has no journal, its description and output are later deleted as
         leftovers. They are therefore moved too, unless the job has ended or another branch still
         needs them. Raises OSError.
         """

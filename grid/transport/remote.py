@@ -1,7 +1,8 @@
 """The connection state that `grid.transport.mesh` keeps for each remote peer.
 
-A link is a running connection. A peer has at most one control link, for messages and requests. It
-can also have links for transferring blobs (stored files).
+The mesh manages all of the daemon's connections to other peers. A link is a running connection. A
+peer has at most one control link, for messages and requests. It can also have links for
+transferring blobs (stored files).
 """
 
 from __future__ import annotations

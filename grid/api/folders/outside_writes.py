@@ -264,7 +264,7 @@ class Outside:
 
 
 def line(place: Change) -> str:
-    """Return the warning to print for a change of the kind OUTSIDE."""
+    """Return the warning to print for a change of the kind `OUTSIDE`."""
     if not place.data:
         return f"grid: {place.name}"
     return (

@@ -38,7 +38,7 @@ QUICK_BYTES_MAX = 16 << 10
 
 Larger values are checked only when a function is sent to the workers. Repeated submits of one
 function normally send it only once. If the function refers to such a value directly,
-`grid.api.analysis.captures` watches the value as well.
+`grid.api.analysis.captures` still checks that value at every submit.
 """
 VALUE_BYTES_MAX = 4 << 20
 """Values that pickle to more than this size are never checked for mutation. Pickling a value of

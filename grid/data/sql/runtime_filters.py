@@ -157,7 +157,8 @@ class _Placer:
             and not stage.body.text
             and not stage.body.is_runtime_filter
         )
-        # The stage needs no filter if it already ends with a semi join that `stages.Cutter` added.
+        # `stages.Cutter` may have ended the stage with a semi join of its own. That join already
+        # drops unmatched rows before the shuffle, so the stage needs no filter.
         if not is_filtered and not self._sink(stage.root, column, keys, barred):
             self.stages[node.stage] = replace(stage, root=_filtered(stage.root, column, keys))
         return True

@@ -58,8 +58,8 @@ class Verification:
         """Raise ControlError if the job's `--verify` mode is invalid, or the grid has too few
         owners.
 
-        The count may be too low if a known machine has an unknown owner. In that case, the job is
-        not rejected for having too few owners.
+        If the owner of a known machine is unknown, the grid may have more owners than this peer can
+        count. In that case, the job is not rejected for having too few owners.
         """
         verify = spec.options.verify
         try:

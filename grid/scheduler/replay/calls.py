@@ -91,8 +91,8 @@ class Call(NamedTuple):
     """The position of a recorded call."""
 
     turn: int
-    """The script received its results in some order, and this is the position of this call's
-    result. It is -1 if no position was recorded.
+    """The position of this call's result in the order in which the script received its results. It
+    is -1 if no position was recorded.
     """
     stage: int
     task: int

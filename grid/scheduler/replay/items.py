@@ -3,7 +3,7 @@
 A *segment* holds the pickled arguments of consecutive calls, which are its *items*. If the machine
 that runs a script dies, the script runs again elsewhere, and its calls are matched with those of
 the first run. The second run may group the same calls into different segments. To match the calls
-anyway, an item's *key* is defined as the digest of a segment that holds only that item.
+anyway, an item's *key* is defined as the digest (hash) of a segment that holds only that item.
 
 Two properties are stored once for a whole segment, so they must be attributed to the individual
 items:

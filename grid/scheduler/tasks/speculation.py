@@ -190,7 +190,7 @@ class Speculator:
         never: Mapping[int, RangeSet],
         arrivals: Sequence[Arrival],
     ) -> Iterator[tuple[float, PeerId, TaskRange]]:
-        """Yield the late tasks that could be copied if two peers did not already have them."""
+        """Yield the late tasks that two other peers already hold, and that the leader may copy."""
         # Called with an empty list, `_not_to_copy` returns only the tasks that wait for other
         # tasks.
         barred = self._not_to_copy([])

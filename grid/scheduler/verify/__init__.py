@@ -14,10 +14,10 @@ one task in a *ballot*. Votes are counted by owner, not by machine.
 2. After enough valid results in a row, the peer is *trusted*, and only a random sample of its
    results is checked. The leader draws the sample after the results have arrived, so the peer can't
    know when it is safe to lie.
-3. A sample catches a liar only after several lies. Each result therefore waits briefly in *escrow*.
-   It is released once the peer's earlier samples have passed their checks. Samples that the peer
-   returned shortly after the result must pass too. If the peer is caught, its waiting results are
-   discarded and computed again.
+3. Most results are not in the sample, so a peer may lie several times before it is caught. Each
+   result therefore waits briefly in *escrow*. It is released once the peer's earlier samples have
+   passed their checks. Samples that the peer returned shortly after the result must pass too. If
+   the peer is caught, its waiting results are discarded and computed again.
 4. If two votes differ, the task is *probed*: it runs again while the worker watches for honest
    causes, such as reading the clock. A peer is quarantined (barred from the job) only if a quorum
    contradicts it and no honest cause is found.

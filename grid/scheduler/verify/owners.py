@@ -18,8 +18,8 @@ from dht.core.membership import Chain, Role
 
 
 class Owners:
-    """Maps the machines of one job to owners. Members invited by a `trusted` owner count
-    separately.
+    """Maps the machines of one job to owners. A member is not merged with its inviter if that
+    inviter is in `trusted`.
     """
 
     def __init__(self, trusted: Container[bytes]) -> None:

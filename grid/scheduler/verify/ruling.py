@@ -163,8 +163,8 @@ def rule(
     ):
         repeated = any(vote.hash == best.hash and not vote.probed for vote in votes)
         return Ruling(Basis.AGREED, witnesses, dissent, repeated)
-    # More owners than the quorum have probed the task and no two of them agree, so it is not
-    # deterministic.
+    # More owners than the quorum have probed the task, and no two of them agree. The task is
+    # therefore taken to be nondeterministic.
     if count_owners(probes) > quorum and max(support, against) <= 1:
         return Ruling(
             Basis.VARIES,

@@ -260,8 +260,8 @@ class TaskLoop:
         try:
             self._tidy.put_right()
         except Exception:
-            # The process can't be restored, so it must exit before the next task. The hot loop
-            # checks only `seeder.active`, so set that flag too. The loop then calls `_before`,
+            # The process can't be restored, so it must exit before the next task. The hot loop does
+            # not check `_must_exit`, so set `seeder.active` too. The loop then calls `_before`,
             # which exits.
             self._must_exit = self._seeder.active = True
         self._cleanup_reasons.clear()

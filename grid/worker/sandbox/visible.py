@@ -157,8 +157,8 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
 
     If a folder may hold private data, only the libraries in it are shown. Otherwise the whole
     folder is shown. A symbolic link may point to a library outside the folder. That library is
-    shown only if this process has loaded it. This rule covers the libraries that Python itself
-    needs.
+    shown only if this process has loaded it. This process runs Python, so it has loaded the
+    libraries that Python itself needs.
     """
     for folder in folders:
         found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])

@@ -208,8 +208,8 @@ class Granter:
     def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.
 
-        A request with `bare` set comes from a peer that already has all the arguments. If the queue
-        has nothing for such a peer, the peer gets tasks whose arguments this machine is still
+        A request with `bare` set comes from a thief that already has all the arguments. If the
+        queue has nothing for that thief, it gets tasks whose arguments this machine is still
         downloading.
         """
         runner, stages = self._runner, self._runner.store.stages

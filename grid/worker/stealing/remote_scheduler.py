@@ -77,7 +77,7 @@ there are more, only the most recent ones are reported.
 
 
 class RemoteScheduler:
-    """The `SchedulerLink` of one job on a peer that does not lead that job."""
+    """Receives one job's task results on a helper. It implements the protocol `SchedulerLink`."""
 
     runner: TaskRunner
     granter: Granter
@@ -105,7 +105,9 @@ class RemoteScheduler:
         """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
         self.predates_needs: Callable[[PeerId], bool] = lambda peer: False
-        """A function that returns True if a peer's release is too old to answer `wire.Need`."""
+        """A function that returns True if a peer's release is too old to answer `wire.Need`. With
+        that message, a worker declares that the job uses an optional protocol feature.
+        """
         self._data = data
         data.stored = self._stored
         self._identity = identity
