@@ -76,7 +76,7 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """The number of peers that store a replica of the job's log. The log records calls, results and
     output.
 
-    The default is based on the highest measured rate at which peers leave a network. At that rate,
+    The default comes from a simulation of file sharers' machines, which come and go often. There,
     a group of five long-running peers has a 3 % chance of losing its majority within 24 hours. For
     three random peers, the chance is 60 %.
     """
