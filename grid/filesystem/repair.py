@@ -15,8 +15,7 @@ The peer that leads the catalogue works in rounds:
 5. It has peers fetch the new copies.
 
 After a network split, the catalogue may have continued without a majority of its replicas. Step 4
-is skipped for such a provisional catalogue, because the other side of the split may still need the
-blobs.
+is skipped in that case, because the other side of the split may still need the blobs.
 """
 
 from __future__ import annotations

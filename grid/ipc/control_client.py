@@ -140,7 +140,7 @@ def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextMa
 
 
 def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
-    """Like `socket_address`, but also find the socket of a peer of release 19180a6."""
+    """Like `socket_address`, but also find the socket of an old peer (see `POINTER_NAME`)."""
     if not os.path.exists(os.path.join(home, SOCKET_NAME)):
         with contextlib.suppress(OSError, ValueError):
             path = Path(home, POINTER_NAME).read_text(encoding="utf-8").strip()

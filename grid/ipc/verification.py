@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 QUORUM_MAX: Final = 9
 TRUST_RESULTS: Final = 32
 """The number of consecutive correct results after which a peer is trusted. A peer that falsifies
-one result in ten has a 3 % chance that its first 32 results are all correct.
+one result in ten has a 3 % chance (0.9 ** 32) that its first 32 results are all correct.
 """
 SPOT_TRUST_RESULTS: Final = 3
 """The number that replaces `TRUST_RESULTS` in the mode "spot". If a machine's results are always

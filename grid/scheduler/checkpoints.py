@@ -5,9 +5,9 @@ If the leader dies, its successor runs the script again, and answers its calls w
 the job's log. The log must therefore keep every result, and would grow without limit for a
 long-running script. To prevent that, the script calls `grid.resume` before a loop, and saves its
 state with `grid.checkpoint` in the loop. Each call of `grid.resume` begins what we call a *loop*. A
-checkpoint replaces everything that was recorded since its loop began. Earlier events remain,
-because a restarted script needs them to reach `grid.resume` again. `grid.api.checkpoints` is the
-script's side.
+checkpoint replaces everything that was recorded since its loop began. The log's earlier entries
+(events) remain, because a restarted script needs them to reach `grid.resume` again.
+`grid.api.checkpoints` is the script's side.
 
 - A checkpoint enters the log after all output that the script wrote before it.
 - A checkpoint may refer to blobs (stored files and objects). They can't be computed again once the

@@ -1,10 +1,10 @@
 """Detects that an object in this process has been changed in place.
 
 `grid.api.ref_cache` reuses a loaded object for several tasks, and must notice if a task modifies
-it. It does so by comparing fingerprints. A fingerprint is a checksum of the object's pickle. It
-therefore covers exactly the state that would be sent to another process, including the state of
-extension types. It depends on memory addresses, so it can only be compared with an earlier
-fingerprint of the same object.
+it. The cache notices by comparing fingerprints. A fingerprint is a checksum of the object's pickle,
+so it covers exactly the state that would be sent to another process, including the state of
+extension types. A fingerprint also depends on memory addresses, so it can only be compared with an
+earlier fingerprint of the same object.
 """
 
 from __future__ import annotations

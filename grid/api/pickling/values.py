@@ -58,7 +58,7 @@ class _State(threading.local):
 
 _state = _State()
 holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-"""This process's live objects that refer to a stored blob. Each is keyed by its `id`. When the
+"""The live objects in this process that refer to a stored blob, keyed by their `id`. When the
 script saves a checkpoint, the blobs of these objects are kept, because the script may still use
 them.
 """

@@ -1,9 +1,9 @@
 """Examines and adjusts the text of a SQL query before DataFusion parses it.
 
 The functions find the paths, tables and columns that a query may use, and `prepared` corrects the
-spelling of the query's names. The functions look only at tokens and don't parse the query. The
-reason is that the command line also uses them, and it doesn't have DataFusion. This module does no
-I/O.
+spelling of the query's names. The functions look only at tokens and don't parse the query. Parsing
+needs DataFusion, but the command line also calls these functions and must work without that
+library. This module does no I/O.
 
 Every rewrite here leaves each token at its original offset, so that the positions in DataFusion's
 errors match the text that the user wrote.

@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 FILE_BYTES: Final = 1 << 20
 FILE_PARTS_MAX: Final = 64
 """The maximum number of parts in which another peer may send a job's list of output files. The list
-takes up to 4 MiB in its stored form, and up to 24 MiB as JSON. A part holds about 512 KiB of JSON,
-so 48 parts would be enough.
+is sent as JSON, and takes up to 24 MiB in that form (4 MiB when stored). A part holds about 512 KiB
+of JSON, so 48 parts would be enough.
 """
 HOLDERS_ASKED_MAX: Final = 16
 """The largest number of peers that are asked for one of a job's output files."""

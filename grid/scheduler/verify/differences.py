@@ -26,8 +26,8 @@ DRIFT: Final = "only floating-point numbers differ, and rounding errors can grow
 ORDER: Final = "the same items appear in a different order"
 FILES: Final = "the task's printed output, written files or stored data differ"
 CLASSES: Final = "the classes in the results differ in their state"
-"""A result includes pickled copies of the script's classes that it uses. This explanation applies
-if the results' values are equal, so the difference is presumably in those classes.
+"""A result includes pickled copies of the script's classes that it uses. If two results differ
+although their values are equal, the difference is presumably in those classes.
 """
 LARGE: Final = "the results are too large to find the cause"
 

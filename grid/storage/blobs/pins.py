@@ -18,8 +18,7 @@ a lot of space, for example for a shuffle, but some must remain for the next job
 class Pins:
     """The pins of one blob store.
 
-    Each owner's blobs are kept in insertion order, so that tests on a simulated grid behave the
-    same in every run.
+    Each owner's blobs are kept in insertion order, so that tests behave the same in every run.
     """
 
     def __init__(self) -> None:

@@ -77,7 +77,8 @@ class SandboxSpec:
     ) -> contextlib.AbstractContextManager[Command]:
         """Return a context manager for the command that runs `argv` in this sandbox.
 
-        The packages of `environment` are visible there. See `Sandbox.command` for how to start it.
+        The packages of `environment` are visible there. `Sandbox.command` says how to start the
+        command.
         """
         writable = [self.folder / name for name in WRITABLE]
         for folder in writable:

@@ -12,7 +12,7 @@ The daemon starts it for every sandbox, with the command line that `sandbox.py` 
   The blocking uses Landlock, and needs Linux 6.12.
 - It makes process ids start at a random number. Scripts use process ids in file names and random
   seeds, and every sandbox would otherwise produce the same ids.
-- It limits the sandbox to PID_MAX process ids, unless that is 0. Without a cgroup, nothing else
+- It limits the sandbox to PID_MAX process ids, unless PID_MAX is 0. Without a cgroup, nothing else
   limits the number of processes that root can create.
 - It kills a starting sandbox if bubblewrap or the process PARENT dies. Bubblewrap's
   `--die-with-parent` takes effect only late in the setup. If the parent died before that point,

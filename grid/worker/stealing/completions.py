@@ -199,7 +199,7 @@ class CompletionQueue:
     async def next(self) -> tuple[Completed, list[TaskRange]]:
         """Return the next signed batch and the task ranges in it.
 
-        Call this only when `ready` is true. It is shielded from cancellation, so no result is lost.
+        Call this only when `ready` is true. The call can't be cancelled, so no result is lost.
         """
         with trio.CancelScope(shield=True):
             batch = await (self._repeat() if self._to_resend else self._gather())
