@@ -9,8 +9,9 @@ requests and raise `Unanswered` on failure.
   request with a token that proves its address. A report from another peer is not enough.
 - A contact is removed after three consecutive unanswered requests (misses), or when it announces
   its shutdown.
-- A new contact may need copies of records that this peer stores. Adding it is still cheap, because
-  `dht.kademlia.upkeep` sends those copies later, at a bounded rate.
+- A new contact may need copies of records that this peer stores. Adding the contact to the routing
+  table is cheap nonetheless, because `dht.kademlia.upkeep` sends those copies later, at a bounded
+  rate.
 - A record is verified before it is stored or returned from a lookup.
 """
 

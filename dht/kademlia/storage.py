@@ -5,8 +5,8 @@ the record. Each record has a signed expiry time, and is dropped when it expires
 
 - The constants below bound the number of keys, the records under one key, the total size, and the
   share of each issuer.
-- When the store is full, it evicts the keys farthest from this peer's id, because other peers are
-  responsible for those.
+- In Kademlia, the peers whose ids are nearest to a key are responsible for its records. When the
+  store is full, it therefore evicts the keys farthest from this peer's id.
 - The issuer's certificate chain is stored with its records, so that a reader can verify them while
   the issuer is offline.
 """

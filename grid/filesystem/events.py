@@ -126,9 +126,9 @@ class Confirmed(_Value, frozen=True, tag=7):
 
     A catalogue is provisional if a minority of its replicas kept changing it while the other
     replicas were unreachable. This operation records that most of the peers that held the old
-    replicas are reachable again, and that those peers hold no competing catalogue. The remaining
-    replicas are a minority, so they can't elect a leader among themselves. `keepers.py` has
-    the exact rule.
+    replicas are reachable again, and that those peers hold no competing catalogue. The old replicas
+    that are still unreachable are a minority, so they can't elect a leader among themselves.
+    `keepers.py` has the exact rule.
     """
 
 

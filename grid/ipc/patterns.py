@@ -18,9 +18,9 @@ from fnmatch import fnmatchcase
 from typing import TypeAlias
 
 PACK_BYTES = 1 << 20
-"""Small input files are combined into stored files of at most this size. A worker that reads a
-small input therefore downloads at most this many bytes of other inputs with it. An input above this
-size is stored by itself.
+"""Small input files are combined into stored files of at most this size. A stored file is the unit
+of download. A worker that reads a small input therefore downloads at most this many bytes of other
+inputs with it. An input above this size is stored by itself.
 """
 STDLIB = "{stdlib}"
 """A placeholder for the folder of Python's standard library. It stands at the start of a

@@ -5,11 +5,12 @@ A segment holds the pickled arguments of consecutive tasks. When another peer (d
 job, it reruns the script and reuses the recorded results of tasks whose arguments match. Matching
 is cheapest when the segments have identical bytes, which requires identical boundaries.
 
-Before the rerun, the peer calls `write` and sends the file's path to the script's process (in
-`wire.Setup.replay`). That process reads the file with `Record`. The file has one entry for each
-`grid.map` of the earlier run. In the rerun, each map takes the next unused entry that has its
-function name and its `ordered` flag. The entries are only hints: a wrong or damaged one costs time
-but changes no result. Calls made with `grid.submit` are matched one by one, and have no entries.
+Before the rerun, the peer saves the earlier boundaries to a file with `write`. It sends the file's
+path to the script's process (in `wire.Setup.replay`). That process reads the file with `Record`.
+The file has one entry for each `grid.map` of the earlier run. In the rerun, each map takes the next
+unused entry that has its function name and its `ordered` flag. The entries are only hints: a wrong
+or damaged one costs time but changes no result. Calls made with `grid.submit` are matched one by
+one, and have no entries.
 
 The file holds a msgpack list of `StageCuts`, in the order in which the script started its maps.
 """

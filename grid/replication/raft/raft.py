@@ -14,7 +14,7 @@ list of members, term 1, and each member's vote for a first leader. The caller o
 appoints that leader. The appointment does not survive a restart: a member that restarts from disk
 must win an election before it leads.
 
-This class offers no read operation. Callers rely only on committed log entries, so a read never
+`Raft` offers no read operation. Callers rely only on committed log entries, so a read never
 depends on this member still being the leader, or on accurate clocks.
 """
 

@@ -8,8 +8,8 @@ log records its arguments. This module does no I/O.
 
 - All copies must agree. The same events therefore always give the same state, even if the state was
   saved to a snapshot and restored in between.
-- A committed event cannot be removed from the log, so applying it never raises. An event that is
-  invalid or outdated is ignored.
+- Applying an event never raises. A committed event cannot be removed from the log, so an error
+  would stop every copy at that event. An event that is invalid or outdated is therefore ignored.
 - A task can be reported more than once, for example by two machines. The first event that marks it
   as done, failed or cancelled counts. The task is reopened only if its result is lost (`Redo`), or
   if the log declares the task again during a replay.

@@ -274,8 +274,8 @@ class _Raw(io.BufferedIOBase):
         return len(copy)
 
     def flush(self) -> None:
-        """Do nothing. Otherwise a task that flushes after each character would send one message per
-        character.
+        """Do nothing. If this method sent the buffered output, a task that flushes after each
+        character would send one message per character.
         """
 
     def fileno(self) -> int:

@@ -248,7 +248,8 @@ class Reporter:
             self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
                 return
-            # We can't tell which task wrote this output, so attach it to the first unreported task.
+            # C code may have written to stdout. We can't tell during which task, so attach that
+            # output to the first unreported task.
             if printed and not self._prints.noted:
                 self.take_prints(self._lo)
             try:

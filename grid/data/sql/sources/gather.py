@@ -75,8 +75,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
     # A view's tables get keys of the form "TABLE of VIEW". A view that the query uses only
-    # indirectly gets the key "view NAME". These keys keep both apart from any table of the same
-    # name that the query uses directly.
+    # indirectly gets the key "view NAME". Such keys can't clash with a table of the same name that
+    # the query uses directly.
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
