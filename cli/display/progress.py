@@ -5,8 +5,8 @@ the set of tasks from one `map` call, or from the `submit` calls of one function
 bars stay at the bottom and are redrawn. If stderr is not a terminal, progress is printed every ten
 seconds instead.
 
-`Prints` shows the text that tasks print. It is rate-limited, because a million tasks would
-otherwise flood the terminal.
+`Prints` shows the text that tasks print. It limits the rate of lines, because a million tasks
+would otherwise flood the terminal.
 """
 
 from __future__ import annotations

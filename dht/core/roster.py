@@ -241,11 +241,11 @@ class Roster:
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
-            # An extension normally reaches at most one certificate lifetime into the future. But a
-            # recovery key is an admin's key that is kept offline and cannot renew itself. Its
-            # certificate lasts for several lifetimes, and one extension must keep its whole chain
-            # valid for that long. An admin's extension may therefore reach as far as the expiry in
-            # the admin's certificate.
+            # An extension normally reaches at most one certificate lifetime into the future. The
+            # exception exists for recovery keys, which are admins' keys that are kept offline and
+            # cannot renew themselves. Such a key's certificate lasts for several lifetimes, and one
+            # extension must keep its whole chain valid for that long. An admin's extension may
+            # therefore reach as far as the expiry in the admin's certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:
@@ -383,8 +383,8 @@ class Roster:
         """Encode the first page of `statements`, in an order in which the receiver can accept them.
 
         Admissions are sorted by rank. Suppose that two admissions compete for an invite's last use,
-        and the void one came first. A new member could then reject the valid one as too late to
-        dispute the invite (see `DISPUTE_S`).
+        and the void one is sent first. A new member could then reject the valid one, because the
+        time for disputing the first admission may be over (see `DISPUTE_S`).
         """
         endings = [each for each in statements if isinstance(each, Revocation | Withdrawal)]
         extensions = [each for each in statements if isinstance(each, Extension)]

@@ -583,7 +583,10 @@ class Fetch(FromChild, tag=32, frozen=True):
     `Reply.path` then names the file, and the child owns it.
     """
     name: str = ""
-    """A file name for a new link to the blob. The blob is already in `Setup.loans_folder`."""
+    """If this is set, the peer creates a link to the blob with this file name. A sandboxed child
+    can't create the link itself, because `Setup.loans_folder` is read-only. The blob must already
+    be in that folder.
+    """
 
 
 class Discard(FromChild, tag=47, frozen=True):

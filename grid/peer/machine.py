@@ -1,10 +1,12 @@
 """The peer's interface to its machine: the clock, randomness, disks, processes and sockets.
 
 `Peer` gets these facilities from a `Machine` object, so that tests can replace them. A simulation
-is a test that runs many peers in one process, and passes each a subclass of `Machine`. The methods
-only forward to the real implementations. They must contain no logic of their own, because a
-simulation overrides them and would never test that logic. An override must give the same guarantees
-as the method that it replaces.
+is a test that runs many peers in one process. It gives each peer an instance of a subclass of
+`Machine`.
+
+The methods of `Machine` only forward to the real implementations. They must contain no logic of
+their own, because a simulation overrides them and would never test that logic. An override must
+give the same guarantees as the method that it replaces.
 """
 
 from __future__ import annotations

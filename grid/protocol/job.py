@@ -76,9 +76,9 @@ class JobOptions(msgspec.Struct, array_like=True, frozen=True):
     """The number of peers that store a replica of the job's log. The log records calls, results and
     output.
 
-    The default comes from a simulation of file sharers' machines, which come and go often. There,
-    a group of five long-running peers has a 3 % chance of losing its majority within 24 hours. For
-    three random peers, the chance is 60 %.
+    We chose the default by simulating a file-sharing network, whose machines often go offline.
+    There, a group of five long-running peers has a 3 % chance of losing its majority within 24
+    hours. For three random peers, the chance is 60 %.
     """
     strict: bool = False
     """True if the job must pause while most replicas of its log are unreachable. Otherwise the job

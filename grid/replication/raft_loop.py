@@ -74,8 +74,8 @@ class RaftLoop:
 
         `first` holds the effects that were produced when `raft` was created. `journal` is the
         member's log on disk, and `post` sends a message to a peer. `batch` holds the application's
-        events, which the member will propose as log entries while it leads. They are distinct from
-        the state machine's events.
+        events, which the member will propose as log entries while it leads. Those events are
+        not the events that the loop feeds to the state machine.
         """
         self.raft = raft
         self.heard_s = clock()

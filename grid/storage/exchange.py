@@ -8,8 +8,9 @@ the two folders by `rename`, which neither follows a link nor opens the file.
 - When a process names a file by its path, only the last part of the path is used.
 - A file is checked after it has moved to the private folder, and must be a regular file.
 - The process that wrote a file may still have it open, and may truncate or change it. The peer must
-  therefore never map such a file into memory. To store a file from a sandboxed job, the peer must
-  store a copy, which the job can't change.
+  therefore never map such a file into memory: reading a mapping beyond the file's new end would
+  kill the peer with SIGBUS. To store a file from a sandboxed job, the peer must store a copy, which
+  the job can't change.
 """
 
 from __future__ import annotations

@@ -212,7 +212,8 @@ def _is_definition(name: str, value: Any) -> bool:
 def _attributes_of(class_: type) -> list[Any]:
     """Return the attribute values of a class.
 
-    `__slotnames__` is left out, because copyreg adds it when the first instance is pickled.
+    `__slotnames__` is left out, because the module `copyreg` adds it when the first instance is
+    pickled. The class would then seem to have changed.
     """
     return [part for name, part in vars(class_).items() if name != "__slotnames__"]
 

@@ -49,9 +49,9 @@ consecutive results is checked. The range grows by one task for every `DRAW_RESU
 the peer has returned in the stage.
 
 Longer ranges help a liar only slightly. With `--verify quorum:N`, one draw in eight leads to a
-check, so a liar passes seven draws on average before it is caught. If it starts to lie after R
-results, each range has about R / 2,048 extra tasks. In total, it thus gains about 7 * R / 2,048
-undetected lies, which is 0.3 % of R.
+check (`grid.ipc.verification.TRUSTED_SHARE`). A liar therefore passes seven draws on average before
+it is caught. If it starts to lie after R results, each range has about R / 2,048 extra tasks. In
+total, it thus gains about 7 * R / 2,048 undetected lies, which is 0.3 % of R.
 """
 VARYING_MIN: Final = 3
 """Once honest machines have disagreed on this many tasks, we assume that all results of the stage

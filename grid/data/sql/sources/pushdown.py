@@ -1,4 +1,4 @@
-"""Writes the SELECT statements for a query's database tables. They fetch only the needed data.
+"""Writes SELECT statements that fetch only the data that a query needs from its database tables.
 
 A task plans the query with DataFusion. Wherever the plan scans a database table, the task
 translates the scan's columns and filters into that database's SQL. For example, `SELECT name FROM t
