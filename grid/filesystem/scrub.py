@@ -123,8 +123,8 @@ class Scrubber:
             async with self._salvaging:
                 if blob in holdings.damaged and blob not in self._tried_s:
                     self._tried_s[blob] = boot_time_s()
-                    # The copy is hashed again first, because the read error may have been
-                    # temporary.
+                    # A copy that can't be read also counts as damaged. A read error may be
+                    # temporary, so the copy is hashed again first.
                     if not await holdings.check(blob, 0) and content.size > CHUNK_BYTES:
                         await self._salvage(blob)
                         await holdings.hold([content])

@@ -120,8 +120,8 @@ the answering side has received. This padding makes room for an answer with a fe
 """
 JOINS_MAX: Final = 128
 """The maximum number of machines that are being admitted concurrently. A much lower limit applies
-to machines whose invite this peer must first look up in the DHT. That keeps them from crowding out
-the machines whose invites this peer already knows.
+to machines whose invite this peer must first look up in the DHT. The lower limit keeps such
+machines from crowding out those whose invites this peer already knows.
 """
 JOIN_AGAIN_S: Final = 20.0
 JOIN_PAUSE_S: Final = 0.25

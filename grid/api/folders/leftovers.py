@@ -9,8 +9,8 @@ example, /tmp/a.csv becomes `grid-outside/tmp/a.csv`.
 
 Results arrive in any order, and a file that grows arrives in pieces. Each result states which range
 of bytes its task may have written, and normally includes those bytes. If the bytes of a stated
-range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. They
-were written by a task whose result was discarded. Such bytes are cut out of the file.
+range never arrive, the file is reported as lost. Some bytes may lie outside all stated ranges. Such
+bytes were written by a task whose result was discarded, and are cut out of the file.
 
 Further rules:
 

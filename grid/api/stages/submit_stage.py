@@ -177,8 +177,8 @@ class SubmitStage(Stage):
 
     def _notify_idle(self) -> None:
         with self.changed:
-            # `total` is set only after the last call was added. Read it before `_futures`, or a
-            # call that is added between the two reads could be missed.
+            # `total`, the final number of calls, is set only after the last call was added. Read it
+            # before `_futures`, or a call that is added between the two reads could be missed.
             if self.total is not None and not self._futures and not self.over:
                 self.over = True
                 self.session.stages.remove(self)

@@ -104,8 +104,8 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
     if cores > 1 and resources.limit_bytes():
         raise MemoryError("the task's memory limit allows only one core's share of the query")
     with local.scratch() as folder, session.explaining(query):
-        # Frugal mode needs sort-merge joins, which DataFusion plans only for two or more
-        # partitions.
+        # Frugal mode needs sort-merge joins, because they can spill to disk. DataFusion plans them
+        # only for two or more partitions.
         partitions = 2 if frugal else cores
         context = session.open_session(
             folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores

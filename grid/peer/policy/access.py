@@ -328,7 +328,8 @@ def _certificate_and_policy(hello: Hello) -> tuple[Certificate, Policy]:
 def _is_storage(message: messages.Message) -> bool:
     """Return whether a message only concerns storage, for which a member needs no special role.
 
-    Members of every role store copies of files, and replicas of the catalogue of grid://.
+    Members of every role store copies of files. They also store replicas of the catalogue, which
+    lists the files in the grid's shared file system (grid://).
     """
     if isinstance(message, messages.Have):
         return not (message.sizes or message.tasks)

@@ -9,8 +9,9 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
   the member reconnects. A member therefore first holds a pre-vote, which asks whether a majority
   would elect it (9.6). A member skips the pre-vote only if the leader named it as successor (3.10).
 - A member that has heard from its leader within the minimum election timeout ignores candidates
-  (4.2.3). This rule only prevents needless elections and is not required for safety. It is
-  therefore dropped as soon as the connection to the leader breaks.
+  (4.2.3). This rule only prevents needless elections and is not required for safety. A broken
+  connection to the leader suggests that the leader has died, so the member then stops applying the
+  rule.
 - Every member answers vote requests, even if it does not consider itself a voter. The candidate's
   list of voters decides which votes count (4.1). Only voters become candidates.
 """

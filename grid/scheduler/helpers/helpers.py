@@ -222,8 +222,8 @@ class Helpers:
             return Nothing()
         if self._is_barred(thief):
             self.reasons[thief] = "it is quarantined for a wrong result"
-            # `_placement.asked` lists the peers that have asked for tasks, but a request from a
-            # quarantined peer is never added. If the thief is listed, it was therefore quarantined
+            # `_placement.asked` lists the peers that have asked for tasks, but a peer is never
+            # added to it while quarantined. If the thief is listed, it was therefore quarantined
             # during this job, and the user was notified at that time.
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])

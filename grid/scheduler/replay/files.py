@@ -7,9 +7,9 @@ The leader therefore writes each answer to the job's log, and the restarted scri
 answers.
 
 - Equal requests get their recorded answers in order. A recorded change is not made again.
-- A change is made only after all earlier events are committed to the log. A restarted script then
-  gets the same earlier results, and so reaches the same request. The script gets the answer only
-  after that answer is committed too.
+- A change is made only after the job's earlier events, such as task results, are committed to the
+  log. A restarted script then gets the same earlier results, and so reaches the same request. The
+  script gets the answer only after that answer is committed too.
 - If the script makes a change that is not in the record, the recorded answers about the same paths
   are not used any more.
 

@@ -10,8 +10,9 @@ without a recorded result run.
 - A recorded task does not run again as long as its result is available. The result must be in the
   log or in a blob (a stored file) that some peer holds. Every blob that the task stored must still
   exist too, unless the script has discarded it.
-- Results of unordered stages are delivered in their recorded order. That order is abandoned if the
-  script gets stuck because it is waiting for a result that is not next in the order.
+- An *unordered* stage normally delivers its results as they finish. In a replay, they are delivered
+  in their recorded order. That order is abandoned if the script gets stuck because it is waiting
+  for a result that is not next in the order.
 - Other peers (*helpers*) may still be running tasks for the old leader. At the start of a replay,
   unfinished tasks therefore wait `GRACE_S` seconds. In that time each helper can *claim* its tasks
   by reporting that it holds them.

@@ -11,7 +11,7 @@ to whom a machine or a job belongs.
 Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*.
 The own machines are the leader and the machines of the job's owner. The unchecked tasks are:
 
-- impure tasks, which must not run twice;
+- tasks with side effects (declared with `pure=False`), which must not run twice;
 - tasks that submit further tasks, for example by calling `grid.map`;
 - with `--verify quorum:N` (N different owners must agree on a checked result), tasks whose results
   differ even between honest machines.

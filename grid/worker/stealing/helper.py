@@ -9,7 +9,7 @@ announcements. When it has free slots (units of capacity), it sends a `Steal` re
 leader. The answer is either a grant, which is a signed list of tasks, or `Nothing`. A leader that
 has nothing left names other peers that may still have queued tasks, and the peer asks those next. A
 peer sends its next request shortly before its queue runs dry. That way it stays busy while it waits
-for the answer. Faster peers therefore simply ask more often.
+for the answer. A faster peer empties its queue sooner, so it asks more often and gets more tasks.
 
 **The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
 ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
@@ -392,7 +392,7 @@ class Helper:
                 self.over(ask.job)
                 return _Answer()
             self._policy.paced(ask.job, answer.pause_ms / 1e3)
-            # The other peer knows a newer leader, so ask it for the latest announcements.
+            # If the other peer knows a newer leader, ask that peer for the latest announcements.
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(
