@@ -9,10 +9,10 @@ peers that hold a copy. Several peers replicate it with Raft, and each applies t
 - Folders are not stored. A folder exists as long as it contains a file, and no path can be both a
   file and a folder.
 
-Merging. When the network splits, each side may continue with its own *history* of the catalogue.
-When the sides meet again, one catalogue is merged into the other. If a file exists on only one
-side, the merge must know whether that side created the file or the other side removed it. We solve
-this as observed-remove sets do, without tombstones (Bieniusa et al., 2012):
+When the network splits, each side may continue with its own *history* of the catalogue. When the
+sides meet again, one catalogue is merged into the other. If a file exists on only one side, the
+merge must know whether that side created the file or the other side removed it. We solve this as
+observed-remove sets do, without tombstones (Bieniusa et al., 2012):
 
 - Each file carries a *dot*, which identifies the log entry that wrote the file. A dot consists of
   the entry's history, Raft term and index.

@@ -1,8 +1,9 @@
 """Keeps this peer's copies of the files in `grid://`, the file system that all machines share.
 
-Each file's content is stored as a blob, which is a file named by its hash. Writers and the file
-system's leader ask peers to hold copies of blobs. The leader later tells the peers to release
-(delete) them. This peer records a copy in three places:
+Each file's content is stored as a blob, which is a file named by its hash. Several peers replicate
+the table of all files with Raft, and one of them is the file system's leader. Writers and the
+leader ask peers to hold copies of blobs. The leader later tells the peers to release (delete) them.
+This peer records a copy in three places:
 
 - The blob is in the peer's blob store, where it is pinned to protect it from eviction.
 - A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is

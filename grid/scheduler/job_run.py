@@ -167,14 +167,14 @@ class JobRun:
         not here.
         """
         self.copies: CopyManager | None = None
-        """Keeps copies of the job's blobs on other peers. The peer sets it before it calls
-        `run`.
+        """The object that keeps copies of the job's blobs on other peers. The peer sets this
+        attribute before it calls `run`.
         """
         self.abandoned = False
         """True once another peer leads the job."""
         self.ended = trio.Event()
-        """Set once the job's outcome is committed. The code that applies the log's events sets
-        it.
+        """An event that is set once the job's outcome is committed. It is set by the code that
+        applies the job's log.
         """
         self.early: deque[tuple[PeerId, Message]] = deque()
         """The messages that arrived before the workspace was ready."""
@@ -192,7 +192,9 @@ class JobRun:
         it.
         """
         self.announce: Callable[[], None] = lambda: None
-        """Announces the job's current state to the grid. The peer sets it before it calls `run`."""
+        """A function that announces the job's current state to the grid. The peer sets this
+        attribute before it calls `run`.
+        """
 
     @property
     def scheduler(self) -> Scheduler | None:
@@ -535,9 +537,9 @@ class JobRun:
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
-        """Return True to retry a task that could not obtain `blob` on another peer.
+        """Return True if `task` should be retried, and False if it should fail.
 
-        False means that the task should fail.
+        The task ran on another peer, and could not obtain `blob` there.
         """
         if self.replica is None or self.abandoned or self._execution.lost_blobs is None:
             # This run can't recover the blob. If the job has a log, the job's next run will hand

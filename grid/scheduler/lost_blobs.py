@@ -4,7 +4,7 @@ A *blob* is a file that is named by the hash of its content. If all peers that h
 the only way to get the blob back is to rerun the task that stored it. The leader has dropped that
 task's arguments by then, so it restarts the script. The restarted script gets its results from the
 job's log, and a finished task runs again only if its blobs are lost (`grid.scheduler.replay`). A
-task that needed the lost blob as input does not fail, but is retried too.
+task that needed the lost blob as input does not fail. It is retried after the restart.
 
 A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
 However, a discarded blob may be needed to recompute a lost result. The script is then restarted

@@ -73,7 +73,7 @@ large.
 INLINE_JOB_BYTES: Final = 4 << 20
 """The budget for such inline bytes in one job. Every snapshot of the log contains all of them."""
 PACK_BYTES: Final = 4 << 20
-"""Small results are gathered into blobs of this size."""
+"""Small results that don't go into the log itself are gathered into blobs of this size."""
 ALONE_BYTES: Final = 1 << 20
 """A result of at least this size gets its own blob. Copying it into a shared blob would cost as
 much as the extra blob does.

@@ -80,7 +80,7 @@ class Scheduler(Dispatcher):
         """
 
     def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
-        """Connect the job's helpers and its gate. Call this before any task is declared."""
+        """Connect the job's helpers and its gate. Call this before the script creates any task."""
         self.hooks = hooks
         self.gate = gate
 

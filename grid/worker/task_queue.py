@@ -27,9 +27,11 @@ STEAL_RANGES_MAX = 64
 and this limit keeps the list's size to about a kilobyte.
 """
 SECONDS_MIN = 1e-9
-"""The least duration assumed for a task. A stage that has not been timed yet has an estimate of 0,
-so its tasks get this duration. If that applies to all stages, stealing a share of the queued run
-time takes the same share of the tasks.
+"""The least duration assumed for a task.
+
+`steal_tail` divides the queue by estimated run time. A stage that has not been timed yet has an
+estimate of 0, so its tasks get this duration instead. If no stage has been timed, all tasks count
+equally, and the queue is divided by the number of tasks.
 """
 
 

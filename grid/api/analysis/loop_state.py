@@ -13,8 +13,9 @@ one iteration to the next would silently be reset. In this example, `total` is s
 
 This module runs in the script's process. It parses the loop's source to find the variables that are
 read before they are assigned. It ignores variables that get their values from `grid.resume`. At
-each checkpoint it compares the remaining variables with their first values. A loop over a stream of
-records saves checkpoints automatically, and gets the same check.
+each checkpoint it compares the remaining variables with their first values, and reports a variable
+that has changed. A loop over a stream of records saves checkpoints automatically, and gets the same
+check.
 
 The check catches common mistakes, but not all. It does not look into functions that the loop calls,
 or into instances of the script's own classes.

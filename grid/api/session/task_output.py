@@ -23,8 +23,9 @@ from grid.api.folders import changes, folder
 from grid.api.folders.changes import Change, Key
 
 shown_live = False
-"""True after `grid.connect`. In that mode `callers.py` shows a task's text as soon as it is
-printed. The same text arrives again with the task's result, and this module drops that second copy.
+"""True after `grid.connect`. In that mode, `grid.api.session.callers` shows a task's text as soon
+as it is printed. The same text arrives again with the task's result, and this module drops that
+second copy.
 """
 _kept: dict[Key, list[Any]] = {}
 

@@ -54,8 +54,10 @@ peer may be busy, or may not have heard of the job yet.
 """
 OBSERVE_S: Final = limits.LEASE_S
 """The delay before we infer the readiness of a peer that can't be asked. If such a peer can't run
-the job, it will have told the leader within this time. A peer that gave up the job because it is
-leaving the grid will have disconnected by then, so it isn't mistaken for a ready peer.
+the job, it will have told the leader within this time.
+
+A peer that is leaving the grid gives up the job, but may still look ready because it has run tasks.
+It will have disconnected by the end of the delay.
 """
 VOTERS_FIRST_S: Final = 10.0
 """For this long after a search starts, only voters are asked. Outsiders are asked sooner if no

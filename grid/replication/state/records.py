@@ -178,7 +178,7 @@ class Results(_NamedTable):
         )
 
     def read(self, row: Row) -> Done:
-        """Return a row of this table as a Done."""
+        """Return a row of this table as a `Done`."""
         first, blob, offset, size, peer, elapsed_us, bias = row.columns
         where = self.names.where(blob, offset, size, row.payload)
         turn = -1 if bias == NO_TURN else bias + row.lo
@@ -213,7 +213,7 @@ class Segments(_NamedTable):
         self.put(lo, hi, (first, count, size, blob, offset, high, low), payload)
 
     def read(self, row: Row) -> Piece:
-        """Return a row of this table as a Piece."""
+        """Return a row of this table as a `Piece`."""
         first, count, size, blob, offset, high, low = row.columns
         return Piece(
             row.lo,

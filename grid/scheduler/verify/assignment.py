@@ -5,9 +5,10 @@ tasks. In an ordinary job, helpers take tasks from each other. With verification
 control which machine runs which task. It therefore hands out all tasks itself, in small batches
 called grants.
 
-A check is a second run of a task on a peer that the `Validator` has chosen. A peer gets its checks
-before any new tasks, because finished results are waiting for those checks. A stage is a group of
-tasks: those of one `map`, or the submitted calls of one function.
+A check is a second run of a task. The `Validator` (see `validator.py`) decides which results are
+checked, and by which peer. A peer gets its checks before any new tasks, because finished results
+are waiting for those checks. A stage is a group of tasks: those of one `map`, or the submitted
+calls of one function.
 """
 
 from __future__ import annotations

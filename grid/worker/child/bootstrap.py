@@ -5,9 +5,9 @@ The daemon runs this file with the job's interpreter:
 
     PYTHON -S -s -P -X utf8 bootstrap.py KEY=VALUE...
 
-The job's environment need not contain peergrid, and the job must not see the daemon's other
-packages. Before it imports anything else, this script therefore sets up exactly what can be
-imported:
+The job's environment need not contain this project's package, `peergrid`, and the job must not see
+the daemon's other packages. Before it imports anything else, this script therefore sets up exactly
+what can be imported:
 
 - The standard library, plus either the job's environment (`site=FOLDER`, `prefix=FOLDER`) or the
   import path of the user's own process (`path=FOLDER`).
