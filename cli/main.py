@@ -112,7 +112,7 @@ def _run(name: str, argv: list[str]) -> int:
     NOTICE.show = lambda text: (
         None if COMPLETING in os.environ else console.say(f"warning: {text}", "yellow")
     )
-    # `click_error` is the class ClickException. It can't be imported from click, because typer
+    # `click_error` is the class `ClickException`. It can't be imported from click, because typer
     # bundles its own copy of click.
     click_error = typer.BadParameter.__mro__[2]
     try:
@@ -182,7 +182,7 @@ def _command(name: str) -> Any:
 
 
 def _usage(error: Any, name: str) -> ControlError:
-    """Convert one of click's parsing errors into a UsageError."""
+    """Convert one of click's parsing errors into a `UsageError`."""
     from cli.errors import UsageError
 
     message = str(error.format_message()).strip().rstrip(".")

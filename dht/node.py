@@ -80,8 +80,8 @@ class Node:
     """One peer's DHT node.
 
     `rng` generates message ids and tokens. Another peer proves its address by sending a token back.
-    An attacker must not be able to guess these values, so outside tests `rng` must be
-    `random.SystemRandom()`, the default.
+    An attacker must not be able to guess these values, so only tests may replace the default,
+    `random.SystemRandom()`.
 
     `clock` returns the Unix time in seconds. `info` returns a description of this peer (at most 1
     KiB), which other peers request with `ask_info`. `state_path` is the file in which contacts are

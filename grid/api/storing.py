@@ -25,8 +25,8 @@ from grid.ipc import wire
 
 DISCARDS_MAX = 256
 """The largest number of blobs in one `Discard` message to the peer. The peer forwards the message
-to other peers and records it in the job's log. The limit therefore also applies to the forwarded
-message and the log entry.
+to other peers and records it in the job's log. The limit keeps the forwarded message and the log
+entry small.
 """
 
 

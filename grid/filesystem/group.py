@@ -12,7 +12,7 @@ reachable peer with the lowest id creates it, and only if no reachable peer has 
 Branching: Raft stops when most replicas are unreachable, but users still need their files. After
 `ALONE_S` without a leader, the survivor with the most up-to-date log therefore founds a new group
 from its copy. This is called a branch, and each group's log is called a history. A branch is
-provisional until most of the old voters answer again (see `keepers.py`).
+provisional until most of the old group's voters answer again (see `keepers.py`).
 
 Merging: when two histories meet, `Standing.rank` decides which one continues. Each replica of the
 losing history stops and sends its files to the winner. It deletes its own log only after the winner

@@ -465,7 +465,8 @@ class Holders(Message, tag=47, frozen=True):
 class Renew(Message, tag=44, frozen=True):
     """A member's request for a new certificate, in order to get a shorter certificate chain.
 
-    The new chain extends the receiver's chain, so the request goes to a peer whose chain is short.
+    A chain is the series of certificates that proves a peer's membership. The new chain extends the
+    receiver's chain, so the request goes to a peer whose chain is short.
 
     `chain` is the sender's current chain, and `claim` is the sender's signed application for a
     certificate. The reply is `Renewed`.

@@ -2,7 +2,8 @@
 
 This decision is used to choose the peers that run a job's script or tasks, or store its log. It
 is also used to tell users why a job waits. The decision depends on the peer's roles and on its
-policy. Roles are taken only from the peer's certificate. The policy is set by the machine's owner.
+policy. Roles are permissions, such as to submit jobs or to run them. They are taken only from the
+peer's certificate. The policy is set by the machine's owner.
 
 A peer sends its policy to the other peers. They can then avoid offering work that the peer would
 refuse. The peer does not rely on this, and still checks each job against its own policy.

@@ -1,9 +1,10 @@
 """One replica of a job's log: this peer's copy of the log, and the job's state built from it.
 
 A job's log is a sequence of events, such as "these tasks are done". Several peers (machines) hold a
-replica and agree on the log with Raft. One replica is the Raft leader. Its peer runs the job's
-script and proposes new events. `replicas.py` creates and runs replicas in the peer's daemon, and
-`Hooks` reports to the rest of the daemon what happens to them.
+replica and agree on the log with Raft. The replicas are the members of one Raft group. One replica
+is the Raft leader. Its peer runs the job's script and proposes new events. `replicas.py` creates
+and runs replicas in the peer's daemon, and `Hooks` reports to the rest of the daemon what happens
+to them.
 
 - Every member applies the events in log order. An event is applied a second time only after a
   restart, or after a snapshot has replaced the state.

@@ -195,9 +195,9 @@ def shared_bytes() -> int:
 
     Arguments beyond that amount are passed in files.
     """
-    # The shared memory consists of memfds (in-memory files). The peer must check that it supports
-    # them itself. A process that calls `grid.connect` might create memfds that this peer can't
-    # open.
+    # The shared memory consists of memfds (in-memory files). A process that calls `grid.connect`
+    # might create memfds that this peer can't open. The peer therefore checks its own support for
+    # memfds.
     if not has_memfd():
         return 0
     _, available = resources.machine_bytes()

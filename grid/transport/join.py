@@ -5,8 +5,9 @@ until a member admits it. It first verifies the member's certificate chain again
 Only then does it send its own key, its name and a proof that it has the invite. It also verifies
 the chain that it gets back.
 
-A separate signed statement can postpone a certificate's expiry, and those statements arrive only
-with the member's answer. Expiry is therefore ignored during the handshake and checked at the end.
+A separate signed statement can postpone a certificate's expiry. Such statements arrive only with
+the member's answer, after the handshake. Expiry is therefore ignored during the handshake and
+checked at the end.
 """
 
 from __future__ import annotations

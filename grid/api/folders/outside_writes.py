@@ -11,8 +11,8 @@ of two ways:
   There is no warning for temporary files, for the Python environment, or for hidden paths such as
   ~/.cache.
 
-The rest of the code reaches both mechanisms through `current`. It can be used in workers and in the
-script's process, with or without a sandbox.
+The rest of the code reaches both mechanisms through `current`. That object can be used in workers
+and in the script's process, with or without a sandbox.
 """
 
 from __future__ import annotations

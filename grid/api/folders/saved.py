@@ -4,7 +4,7 @@ A script with a long loop calls `grid.resume` before the loop, and saves its sta
 iteration. The saved state is a checkpoint, from which the script continues if it is restarted.
 `grid.api.checkpoints` uses this module in the script's process, during such a loop. This module
 covers the files that the script and its tasks have written, both in the job's folder and in the
-sandboxes' /tmp and home. The rules are:
+private /tmp and home of each sandbox that runs the job. The rules are:
 
 - Files are stored in chunks that are named by their hash. If a file merely grows, only its last
   chunks have to be replicated again.

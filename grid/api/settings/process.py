@@ -8,7 +8,7 @@ applies them before it runs the function, and again after any task that has chan
 The check for changes runs at every submit, so it must take no more than about a microsecond.
 Settings are therefore watched in several ways:
 
-- Settings that are quick to read are polled at every call.
+- Settings that are quick to read are polled at every submit.
 - Most others are read only after one of their setters has run. The setters are patched to report
   their calls (`grid.api.patches`). An audit hook would need no patches, but Python would also call
   it for every `id()`, which makes that function ten times slower.
@@ -119,7 +119,7 @@ class Process:
         """A live view of the global names in `__main__`."""
         self._switches = False
         """True if one of the libraries listed in `switches.py` is loaded. The options of those
-        libraries are read at every call.
+        libraries are read at every submit.
         """
         self._base: dict[str, Any] = {}
         """The baseline: the value of each setting in a fresh process of the job."""

@@ -4,7 +4,7 @@ It turns the tables into Parquet files, submits one task that plans the query, a
 plan's stages. A stage is a part of the plan whose tasks are independent of each other.
 
 A script may be restarted after a failure. It can then reuse an earlier result only if it makes an
-identical call. The tasks submitted here therefore depend only on the query, its files and the
+identical call. The tasks submitted here must therefore depend only on the query, its files and the
 results of earlier tasks.
 
 There are two fallbacks. If a task runs out of memory, the query is planned again in "frugal" mode,

@@ -41,7 +41,7 @@ DOUBTS: Final = ("", DRIFT, SETTINGS)
 The empty string means that no cause was found. `DRIFT` means that only floating-point numbers
 differ, possibly through rounding errors. `DRIFT` and `SETTINGS` apply to so many tasks that
 accepting them as excuses would let most lies pass. If a result differs for one of these two causes,
-its peer is not quarantined (barred from all jobs of this job's owner). But the job stops trusting
+its peer is not quarantined (barred from getting tasks). But the job stops trusting
 the peer. If the job has already used unchecked results from that peer, the job fails.
 """
 

@@ -41,8 +41,8 @@ from grid.worker.child.tidy import Tidy
 
 CHECK_INTERVAL_NS: Final = 500_000
 """The target duration of a group of tasks. The size of the groups adapts to reach it. Tasks may
-suddenly become slow within a group. The worker's background thread then sends the results that are
-already finished.
+suddenly become slow within a group. Finished results don't have to wait for such a group to end,
+because the worker's background thread also sends them.
 """
 GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024

@@ -188,7 +188,7 @@ class WorkerPool:
         only once.
         """
 
-        # Measure twice, because a new subprocess appears for a moment to use all of its parent's
+        # Measure twice, because a new subprocess briefly seems to use all of its parent's
         # memory.
         def exceeds() -> bool:
             return all(
@@ -339,8 +339,9 @@ class JobProcesses:
                 return self._servers[gpu]
             if self._closing.is_set():
                 raise WorkerStartError("the job's processes are closed")
-            # A spare is a fork server that was started in advance. Only the first call can find
-            # one, and that call never asks for the GPU sandbox, so the spare is of the right kind.
+            # A spare is a fork server that was started in advance. Only the first call of this
+            # method can get the spare. That call never asks for the GPU sandbox, so the spare is of
+            # the right kind.
             if self._spare is not None:
                 self._servers[gpu], self._spare = self._spare, None
                 # If the spare has died in the meantime, fall through and start a new server.

@@ -1,10 +1,10 @@
 """Hands queued tasks to another machine that has asked for work, without losing any on the way.
 
 **The problem.** An idle peer (the thief) asks other peers for a job's tasks. It may ask any peer
-with tasks in its queue, and not only the job's leader. Tasks therefore move between peers without
-the leader's involvement. Either peer may crash during a transfer, and messages may be lost. The
-leader must still notice every task that no peer will run. It must also reject a result from a peer
-that was never given the task.
+with tasks in its queue, and not only the job's leader (the peer that runs the script). Tasks
+therefore move between peers without the leader's involvement. Either peer may crash during a
+transfer, and messages may be lost. The leader must still notice every task that no peer will run.
+It must also reject a result from a peer that was never given the task.
 
 **The approach.** Tasks move in a grant, a list of task ranges that the giving peer signs. The
 transfer has three steps:

@@ -34,8 +34,8 @@ def pool_bytes() -> int:
     disk.
     """
     limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
-    # Allow only a third, because DataFusion's accounting omits the batches that pass between
-    # operators and the allocator's overhead.
+    # Allow only a third of the remaining memory, because DataFusion's accounting omits the batches
+    # that pass between operators and the allocator's overhead.
     return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)
 
 
