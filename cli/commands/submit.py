@@ -350,9 +350,9 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 def _detached(job: Job, home: Home, stream: Stream) -> int:
     """Show the progress of `--detach`, and return the exit status once the job is accepted.
 
-    The peer accepts the job as soon as this machine can be switched off. If the peer can't make
-    that safe, it accepts the job with a warning. The job's id is printed to stdout, and all
-    messages go to stderr.
+    The peer accepts the job as soon as this machine can be switched off. If the peer can't ensure
+    that the job would continue without this machine, it accepts the job with a warning. The job's
+    id is printed to stdout, and all messages go to stderr.
     """
     submitted = warning = ""
     # This holds the first and the latest progress sample. Each is a pair (time, bytes still to

@@ -3,7 +3,8 @@
 The format is msgpack, with structs encoded as arrays and map keys sorted. `grid.protocol.codec`
 extends this encoding to strings that are not valid UTF-8.
 
-- Each value has exactly one encoding, so two peers compute the same signature or hash for it.
+- `encode` always gives the same bytes for the same value, so two peers compute the same signature
+  or hash for it.
 - Certificates, records and statements are signed and hashed as `encode(value)`, not as the bytes
   that were received. An attacker therefore gains nothing by encoding a value differently.
 - A struct's field is identified by its position. New fields must be added at the end, with a

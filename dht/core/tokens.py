@@ -7,8 +7,9 @@ in the same way (RFC 9000, section 8.1).
 
 A token is a keyed hash of the sender's public key, its address and the current time slot, so the
 peer that issues it stores nothing. A token is valid only for that key and address, at that peer,
-and for two slots. These restrictions also limit where and for how long an attacker can replay a
-recorded request. The hash's secret key comes from the caller's random generator and is never sent.
+and until the end of the next time slot. These restrictions also limit where and for how long an
+attacker can replay a recorded request. The hash's secret key comes from the caller's random
+generator and is never sent.
 """
 
 from __future__ import annotations

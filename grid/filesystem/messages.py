@@ -100,8 +100,8 @@ class Status(_Value, frozen=True):
     version: int
     at_s: float
     keepers: Members = ()
-    """The members of the catalogue's replica group, as this peer last knew them. A replica group is
-    ignored if its history is provisional.
+    """The members of the catalogue's replica group, as this peer last knew them. The peer does not
+    record the members of a group whose history is provisional.
     """
 
     @property

@@ -86,9 +86,11 @@ class Peers:
     async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
-        The local peer is included. The catalogue is the replicated list of files. The catalogue's
-        leader passes `standing`, which describes the catalogue's Raft group. `standing` is sent
-        with each request, so the surveyed peers learn who leads.
+        The local peer is included.
+
+        The caller passes `standing` if it leads the Raft group that replicates the list of files.
+        `standing` describes that group. `standing` is sent with each request, so the surveyed peers
+        learn who leads.
         """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()

@@ -8,8 +8,8 @@ requests and merge their histories into the false leader's. `group.py` and `clie
 filter each survey through this module.
 
 A peer with the submit role may change any file anyway, so a leader is credible if one such peer
-follows it. A leader with only the worker role needs other peers to follow it. It cannot fake those
-followers, because a worker cannot invite new members to the grid.
+follows it. A leader with only the worker role (the right to run tasks) needs other peers to follow
+it. It cannot fake those followers, because a worker cannot invite new members to the grid.
 
 The verdict depends only on the survey's answers, so peers with the same answers agree. This
 prevents a deadlock in which two histories each wait for the other to give way. This module does no

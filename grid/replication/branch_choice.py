@@ -27,8 +27,9 @@ data.
 
 For example, peer C is cut off from peers A and B, and opens a branch. A and B still have a
 majority, and continue. When the network heals, C receives an announcement from A. The announcement
-is newer than the start of C's branch, which shows that A's group kept its majority. A's history
-therefore wins. C checks that A still leads, and then deletes its own branch.
+is newer than the start of C's branch. A could not have gone on leading without a majority, so A's
+group has kept its majority. A's history therefore wins. C checks that A still leads, and then
+deletes its own branch.
 """
 
 from __future__ import annotations

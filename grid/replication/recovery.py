@@ -70,7 +70,7 @@ STEADY_S: Final = 60.0
 have taken over the job.
 
 Before then, the claim could be true. A branch may have been opened while the replica had no leader,
-and the branch's announcement may not have arrived yet.
+and the news of that branch may not have reached this peer yet.
 """
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Atomic replacement of small files, such as a peer's settings and keys.
 
-These functions call the operating system directly. If tests need to simulate disk faults in some
-code, that code uses `grid.storage.blobs.disk` instead.
+These functions call the operating system directly. Tests therefore can't inject disk faults through
+this module. Code that needs such tests uses `grid.storage.blobs.disk` instead.
 """
 
 from __future__ import annotations

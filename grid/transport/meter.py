@@ -1,7 +1,7 @@
 """Estimates the throughput of file transfers between peers by timing the transfers themselves.
 
-The estimate therefore needs no test traffic. The transport uses it, for example, to decide whether
-to compress data.
+The estimate therefore needs no test traffic. The transport uses the estimate, for example, to
+decide whether to compress data.
 """
 
 from __future__ import annotations

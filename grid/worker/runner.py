@@ -1,9 +1,9 @@
 """Runs one job's tasks on this machine, by handing queued tasks to the job's worker processes.
 
 A peer (the daemon on one machine) has one `TaskRunner` for each job that it takes part in. On the
-job's leader, the scheduler fills the runner's queue with the calls that the script makes. On any
-other peer, the queue is filled with tasks that the peer was given. The runner works the same way in
-both cases.
+job's leader (the peer that runs the script), the scheduler fills the runner's queue with the calls
+that the script makes. On any other peer, the queue is filled with tasks that the peer was given.
+The runner works the same way in both cases.
 
 Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
 one function. The machine's capacity is counted in slots, and a running task normally takes one.

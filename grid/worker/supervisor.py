@@ -227,9 +227,10 @@ class WorkerSupervisor:
         self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._runner.scheduler.failure(bundle.stage, message, data)
-        # The worker is already being killed, but it ran this task before the signal arrived. The
-        # worker's slot may have passed to the rerun of an earlier task that also ran out of memory.
-        # This task therefore goes back to the queue instead of being rerun at once.
+        # A retired worker is already being killed, but it ran this task before the signal arrived.
+        # It may have been retired because an earlier task also ran out of memory. Its slot has then
+        # passed to the rerun of that earlier task. This task therefore goes back to the queue
+        # instead of being rerun at once.
         elif worker.retired:
             self._requeue(bundle, message.index, message.index + 1)
         else:

@@ -97,8 +97,8 @@ class Version(NamedTuple):
     size: int = -1
     """The file's size in bytes, or -1 if the file was removed."""
     start: int = 0
-    """The offset of the first new byte. In the journal, new means that no worker has seen the byte.
-    In a result, it means that the result's worker hasn't reported the byte before.
+    """The offset of the first new byte. In the journal, a byte is new if no worker has seen it. In
+    a result, a byte is new if the result's worker hasn't reported it before.
     """
     checksum: int = -1
     """The CRC-32 of the contents, or -1 if the file is too large to send or can't be read."""

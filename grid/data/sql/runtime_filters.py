@@ -8,9 +8,9 @@ join that keeps only the rows whose key occurs in the original join's small (lef
 is placed in the stage that produces the large (right) side, so that stage has to wait for the small
 side.
 
-The planning task calls `added` to insert filters wherever they might help. Just before a stage
-runs, the real size of the small side is known. The script then calls `pruned` to remove the filters
-that would cost too much. This module does no I/O.
+The task that plans the query (`planner.py`) calls `added` to insert filters wherever they might
+help. Just before a stage runs, the real size of the small side is known. The script then calls
+`pruned` to remove the filters that would cost too much. This module does no I/O.
 
 These rules keep the query correct:
 

@@ -12,8 +12,9 @@ random, which keeps paths through the graph short.
 A neighbour may send an outdated announcement, for example from a former leader that has come back.
 This peer then corrects the neighbour by sending it the current announcement.
 
-During a network split, a job can continue separately on each side, in so-called branches, and end
-in both. A peer that sees both endings makes sure that its neighbours hear of both.
+During a network split, a job can continue separately on each side, in so-called branches. Each
+branch can then reach its own ending. A peer that sees both endings makes sure that its neighbours
+hear of both.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ chains keep growing. A peer with a long chain therefore asks for a new certifica
 connected peer with a shorter chain, normally an admin. The issuer records the replaced chain in the
 roster. Revoking a member can also revoke the machines that it invited. The recorded chain still
 shows who invited this peer, so the new chain can't be used to escape such a revocation. The peer
-adopts the new chain only if it grants the same membership and lasts at least as long.
+adopts the new chain only if that chain grants the same membership and lasts at least as long.
 """
 
 from __future__ import annotations

@@ -67,8 +67,8 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
                 f"{path} is in the peer's data folder, which no job may see",
                 "share another folder",
             )
-    # The default folder for peers' data is hidden too, even if `home` is elsewhere. If the default
-    # folder is on NFS, it might contain other machines' data.
+    # The default folder for peers' data is hidden too, even if `home` is elsewhere. Other machines
+    # may share the default folder over NFS, and keep their peers' data in it.
     hidden = home.path, platformdirs.user_state_path("peergrid")
     return Sandbox(
         probe.bwrap,

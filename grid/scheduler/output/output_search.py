@@ -4,8 +4,8 @@ The script runs in a private copy of the job's folders. The peer that runs the s
 copy with the original, the *base snapshot*.
 
 A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
-temporary and its other work is still useful. If the job is still over the limit when it ends, it
-fails. We keep as many files as the limit allows, and the error says how many were lost.
+temporary and the job's other work is still useful. If the job is still over the limit when it ends,
+it fails. We keep as many files as the limit allows, and the error says how many were lost.
 
 The job's processes may be running during the search, and could replace a folder with a symbolic
 link. The folders are therefore read only through `grid.storage.trees`, which follows no links. The

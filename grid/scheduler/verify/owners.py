@@ -25,9 +25,9 @@ class Owners:
     def __init__(self, trusted: Container[bytes]) -> None:
         self._trusted = trusted
         self._counted: dict[bytes, bytes] = {}
-        """Maps each owner to the owner that it counts as. The first result of `of` is reused for
-        all of an owner's machines. They thus count as one owner even if different members invited
-        them.
+        """Maps each owner to the owner that it counts as. The method `of` decides this for the
+        first machine that it sees of each owner, and reuses the answer for that owner's other
+        machines. Those machines thus count as one owner even if different members invited them.
         """
 
     def of(self, chain: Chain) -> bytes:

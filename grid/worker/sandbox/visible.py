@@ -122,7 +122,8 @@ def program(path: str) -> Iterator[str]:
 def is_shims(folder: str) -> bool:
     """Return True if a folder on PATH holds the wrapper scripts of a version manager such as pyenv.
 
-    The wrappers work only if the whole manager is visible, so such folders are left out.
+    The wrappers work only if the whole manager is visible, and the sandbox doesn't show the whole
+    manager. Such folders are therefore left out.
     """
     return os.path.basename(folder) == "shims"
 
@@ -157,8 +158,8 @@ def libraries(folders: Iterable[str]) -> Iterator[str]:
 
     If a folder may hold private data, only the libraries in it are shown. Otherwise the whole
     folder is shown. A symbolic link may point to a library outside the folder. That library is
-    shown only if this process has loaded it. This process runs Python, so it has loaded the
-    libraries that Python itself needs.
+    shown only if this process has loaded it. This rule is meant to show just enough for the job's
+    Python to start: this process runs Python too, so it has loaded the libraries that Python needs.
     """
     for folder in folders:
         found = matching([f"{glob.escape(folder)}/*.so", f"{glob.escape(folder)}/*.so.*"])

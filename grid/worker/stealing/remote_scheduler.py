@@ -152,7 +152,8 @@ class RemoteScheduler:
         self.granter.epoch = epoch
         self.intake.follow(leader, epoch)
         self.heard_s = trio.current_time()
-        # The leader must know of these grants and blobs before claims and results refer to them.
+        # First tell the new leader which grants this peer has received and which blobs its tasks
+        # have stored. The claims and results that follow refer to those grants and blobs.
         for message in (*self.intake.proofs(), *self.stored()):
             self._post(message)
         self._claim()

@@ -100,8 +100,9 @@ class Sqlite:
         return "'" + value.replace("'", "''") + "'"
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
-        # The driver infers types from the first rows, which may all be null. We therefore put a row
-        # of sample values first, and drop that row from the first batch.
+        # The database driver (`adbc_driver_sqlite`) infers types from the first rows, which may all
+        # be null. We therefore put a row of sample values first, and drop that row from the first
+        # batch.
         samples = ", ".join(_SAMPLES.get(str(kind), "0") for kind in statement.schema.types)
         cursor.adbc_statement.set_options(**{"adbc.sqlite.query.batch_rows": str(BATCH_ROWS)})
         cursor.execute(f"SELECT {samples} UNION ALL SELECT * FROM ({statement.text})")
