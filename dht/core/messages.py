@@ -19,7 +19,9 @@ HOST_CHARS_MAX = 64
 zone is the longest: up to 45 characters, a "%", and an interface name of up to 15 characters.
 """
 CERTIFICATES_MAX = 6
-"""The maximum number of certificates in one datagram. Each takes 163 bytes."""
+"""The maximum number of certificates in one datagram. Each takes 163 bytes, and a whole datagram is
+limited to 1,400 bytes.
+"""
 CONTACTS_MAX = 32
 RECORDS_MAX = 16
 

@@ -75,7 +75,8 @@ gives a round-trip sample.
 """
 SEEN_MAX = 8_192
 """The maximum number of message ids that are remembered to detect replayed requests. Only recent
-ids are needed. After two minutes, a request is rejected anyway because its token has expired.
+ids are needed. An old request is rejected anyway, because its address token expires within two
+minutes (twice `dht.core.tokens.SLOT_S`).
 """
 
 

@@ -17,8 +17,8 @@ import msgspec
 class _Request(msgspec.Struct, array_like=True, frozen=True):
     """The base class of the requests.
 
-    Paths have the form that the catalogue uses. A staged file is given by its name, without the
-    folder.
+    Paths are normalized and have no prefix: "grid://a/./b" is sent as "a/b", and the root as "". A
+    staged file is given by its name, without the folder.
     """
 
 

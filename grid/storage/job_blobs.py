@@ -58,8 +58,8 @@ FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
 
 async def no_holders(blob: bytes) -> Sequence[PeerId]:
-    """Return no holders. This is the default search function, for a job that runs without other
-    peers.
+    """Return no peers. This is the default function for finding a blob's holders (the peers that
+    have it). It suits a job that runs without other peers.
     """
     return ()
 

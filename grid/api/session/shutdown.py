@@ -4,9 +4,9 @@ The session is the object through which the process makes calls on the grid.
 
 After a script's last line, Python waits for its other threads, runs its exit handlers, and flushes
 its streams. The threads and handlers may still use the grid. Exit handlers run in reverse order of
-registration. `import grid` registers its handler before the script does, so the grid's handler runs
-later. That handler calls `finish`, both in a plain `python job.py` and in a script that was started
-with `grid submit`.
+registration. `import grid` registers the grid's handler, which therefore runs after any handler
+that the script registers later. The grid's handler calls `finish`, both in a plain `python job.py`
+and in a script that was started with `grid submit`.
 
 If `finish` is interrupted or fails, calls or files may be lost, so the process exits with status
 120.

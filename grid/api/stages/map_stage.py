@@ -40,8 +40,9 @@ from grid.ipc import segment_format, wire
 SEGMENT_TASKS_MAX = 16_384
 """The largest number of tasks in a segment. It matters when arguments take very few bytes."""
 STALL_S = 0.1
-"""The time without new items after which a replay sends an incomplete segment. Waiting longer could
-deadlock, because the input iterator may itself be waiting for that segment's results.
+"""The time without new items after which a replay sends an incomplete segment. Waiting for the
+segment to fill could deadlock, because the input iterator may itself be waiting for that segment's
+results.
 """
 PLAIN = frozenset({int, float, bool, str, bytes, type(None)})
 """Results arrive in batches. Results of these types may stay in memory until the caller has read
@@ -429,7 +430,8 @@ class MapStage(Stage):
     def _arrive_files(self, arrived: Arrived) -> list[changes.Key]:
         """Write the files of the tasks in `arrived`.
 
-        Return the key (call number, task index) of each task that has files or printed text.
+        Return a key for each task that has files or printed text. The key holds this map's position
+        among the process's calls to the grid, and the task's index in the map.
         """
         if self._files_arrived:
             return []

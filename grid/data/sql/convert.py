@@ -29,8 +29,8 @@ TASK_BYTES = 32 << 20
 """The amount of input for one task. Parsing this much takes about half a second.
 
 If the script's machine fails, another machine runs the script again and reuses the results of
-identical tasks. The amount therefore doesn't depend on the number of machines, which may have
-changed by then.
+identical tasks. A different amount would give different tasks. The amount therefore doesn't depend
+on the number of machines, which may have changed by then.
 """
 FILE_BYTES_MIN = 128 << 10
 """The minimum size that is assumed for a file when work is divided among tasks. Opening a file

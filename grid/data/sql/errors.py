@@ -1,7 +1,8 @@
 """Defines `grid.SqlError`, and turns DataFusion's errors into short messages for users.
 
-DataFusion raises plain `Exception`s, so errors are recognised by their text. Where possible, our
-message shows the line of the query and underlines the word that caused the error.
+DataFusion is the SQL engine. It raises plain `Exception`s, so errors are recognised by their text.
+Where possible, our message shows the line of the query and underlines the word that caused the
+error.
 """
 
 from __future__ import annotations

@@ -206,8 +206,9 @@ def _may_save(variables: LoopState, source: Source) -> bool:
     """Return whether to save a checkpoint. Warn if the user's loop changes a variable that is not
     stored in `state`.
 
-    A takeover from a checkpoint would reset such a variable. If the stream finds such a variable,
-    it therefore saves no checkpoints. A TCP source is the exception: it can't be read again, so it
+    A takeover from a checkpoint would reset such a variable. Without a checkpoint, the loop runs
+    again from its start and recomputes the variable. If the stream finds such a variable, it
+    therefore saves no checkpoints. A TCP source is the exception: it can't be read again, so it
     always needs checkpoints.
     """
     needed = isinstance(source, tcp.Socket)

@@ -76,7 +76,7 @@ async def open_files(
 
 def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
     """Register the file system's messages with the router, and return the handlers for the user's
-    file commands, which arrive on the control socket.
+    file commands, such as `grid fsck`.
 
     The file system's catalogue of names is replicated with Raft, and so are the logs of jobs. Raft
     messages of either kind arrive as `Mail`. This function therefore replaces the router's handler

@@ -12,8 +12,9 @@ process, and closes everything again. The installed packages stay in the cache, 
 later take over the job quickly.
 
 A trial runs only on request. After a failure, the answer stays "unable" until a later trial
-succeeds. Each failure doubles the pause between trials. A job that waits for days thus causes few
-installations, but still continues by itself once the cause is fixed.
+succeeds. Each failure doubles the pause between trials, up to `RETRY_S_MAX`. The pause keeps a
+waiting job from installing packages nonstop. Its limit lets the job continue soon after the cause
+is fixed.
 """
 
 from __future__ import annotations

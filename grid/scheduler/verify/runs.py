@@ -43,7 +43,7 @@ class Run(NamedTuple):
 
 
 def vote_of(peer: PeerId, owner: bytes, hash_: bytes, run: Run) -> Vote:
-    """Return the vote for a successful run.
+    """Return the vote for a successful run. `owner` identifies the person to whom `peer` belongs.
 
     A task may use machine-dependent inputs, such as the clock. The worker records such uses as
     flags in the result. These flags are copied into the vote.

@@ -140,8 +140,9 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
 def _is_read_by_name(metadata: Any) -> bool:
     """Return whether the data files can safely be read by their column names.
 
-    There are two conditions. Each name must always have belonged to the same column, with the same
-    type. And no column may have a default value, because our queries read a missing column as null.
+    Each name must always have belonged to the same column, with the same type. No column may have a
+    default value, because our queries read a missing column as null. The table must also have no
+    name mapping, which lets imported files use other names for its columns.
     """
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}
