@@ -32,7 +32,7 @@ is this release, and "o" is an old release without any features.
 JOB = Job("uses", 24, 1.0)
 ALONE = (
     b"grid: the job needs the feature 'teleport', and no other machine with it could take a copy of the job: "
-    b"keep the machine that runs the job switched on, and see: grid explain\n"
+    b"keep the machine that runs the job awake, and see: grid explain\n"
 )
 long = pytest.mark.long
 

@@ -146,7 +146,7 @@ class NeedGate:
                 )
                 recorder.tell(
                     f"alone:{feature}",
-                    f"{text}: keep the machine that runs the job switched on, and see: grid explain",
+                    f"{text}: keep the machine that runs the job awake, and see: grid explain",
                 )
 
     def _exclude(self, feature: str) -> None:
