@@ -55,8 +55,9 @@ class FileList:
         self._count(self._named)
         packs = Packs(client, job)
         for entry in entries:
-            # A placeholder refers either to a page or to stored file contents. For a page, "start"
-            # is its number of files and "whole" is its size in bytes. Otherwise "start" is 0.
+            # For a page's placeholder, "start" is the page's number of files and "whole" is its
+            # size in bytes. A placeholder whose "start" is 0 only keeps a blob of file contents
+            # from being deleted. We skip it, because the pages list those files.
             if entry["name"] == listing.STAND_IN and entry["start"]:
                 if entry["whole"] > listing.PAGE_BYTES_MAX:
                     raise _damaged(f"one of its pages has {entry['whole']} bytes")

@@ -241,11 +241,12 @@ class Roster:
             self.amendments.check(statement.chain, ANY_TIME if vouched else now_s)
         if isinstance(statement, Extension):
             leaf = statement.chain[-1]
-            # An extension normally reaches at most one certificate lifetime into the future. The
-            # exception exists for recovery keys, which are admins' keys that are kept offline and
-            # cannot renew themselves. Such a key's certificate lasts for several lifetimes, and one
-            # extension must keep its whole chain valid for that long. An admin's extension may
-            # therefore reach as far as the expiry in the admin's certificate.
+            # An extension normally reaches at most one standard certificate lifetime into the
+            # future. Recovery keys need an exception. They are admins' keys that are kept offline,
+            # so they cannot renew themselves, and they get a much longer certificate. The other
+            # certificates in such a key's chain expire sooner, and one extension must cover the
+            # whole time. An admin's extension may therefore reach as far as the expiry in the
+            # admin's own certificate.
             recovery_s = leaf.expires_s if leaf.roles & Role.ADMIN else 0
             most_s = max(now_s + CERTIFICATE_LIFETIME_S + CLOCK_SKEW_S, recovery_s)
             if not self.amendments.extended.get(leaf.subject, 0) < statement.until_s <= most_s:

@@ -11,14 +11,15 @@ during unpickling. Suppose that the thread that reads the channel also ran callb
 that calls `grid.submit(f).result()` would then wait for a message that only its own thread could
 read. Unpickling has the same problem, because it may fetch a stored object from the peer.
 
-The approach. Each thread has one of three roles:
+The approach. There are three roles for threads:
 
 - The reader takes messages from the channel and stores each one with its request or stage. A stage
   is a group of calls, such as one `grid.map`. Results are stored as bytes. Only one thread at a
   time is the reader.
 - The callback thread runs the callbacks of futures, one after the other (`callbacks.py`).
 - Client threads pickle and send their own calls, sleep until the reader has stored the answer, and
-  then unpickle it. All other threads are clients, and so is the callback thread.
+  then unpickle it. The user's own threads are clients. The callback thread also acts as a client
+  whenever a callback calls the grid.
 
 The invariant. The reader never runs the user's code. It also never waits for a reply from the peer.
 Nor does it wait for a lock if the lock's holder might wait for a reply. The reader therefore always

@@ -103,7 +103,7 @@ class _Copy:
         return len(data) >= size and zlib.crc32(data[:size]) == self.version.checksum
 
     def close_gaps(self) -> bool:
-        """Cut the bytes that never arrived out of the file. Return True if there were any."""
+        """Remove the file's holes, where bytes never arrived. Return True if it had any."""
         if self.arrived == tuple(RangeSet([(0, self.version.size)])):
             return False
         with open(self.path, "r+b") as file:

@@ -246,7 +246,8 @@ class GridFuture(OrderedFuture):
     A thread that simply slept might never be woken in these two cases:
 
     - The process might not have a reader thread.
-    - A callback created the future, so the waiting thread might be the callback thread itself.
+    - A callback created the future and waits for it. The callback thread also settles futures, so
+      it would wait for itself.
     """
 
     def __init__(self, session: Session) -> None:

@@ -8,8 +8,8 @@ revocations that all members share.
 - Joining stores a membership only after it has succeeded.
 - A file that is damaged, or that belongs to another grid, is never replaced silently. It causes an
   error that says what to do.
-- Only the root key can't be revoked. When a grid is founded, that key signs the founder's
-  certificate and is then discarded. No machine therefore holds a key that can't be revoked.
+- When a grid is founded, its root key signs the founder's certificate and is then discarded. A
+  thief therefore can't take the root key from the founder's machine.
 """
 
 from __future__ import annotations
