@@ -513,7 +513,9 @@ def test_submit_from_many_threads(peer: FakePeer) -> None:
         ]
 
 
-@pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "count", [1_000, pytest.param(10_000, marks=[pytest.mark.long, pytest.mark.full])]
+)
 def test_submit_many_one_by_one(peer: FakePeer, count: int) -> None:
     futures = [grid.submit(square, x) for x in range(count)]
     assert sum(future.result() for future in futures) == sum(x * x for x in range(count))

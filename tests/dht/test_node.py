@@ -369,7 +369,9 @@ async def test_nobody_is_dropped_on_a_lossy_network(autojump_clock: MockClock) -
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("count", "gone"), [(14, 4), pytest.param(50, 15, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    ("count", "gone"), [(14, 4), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])]
+)
 async def test_with_many_gone_every_lookup_answers_in_two_seconds(
     autojump_clock: MockClock, count: int, gone: int
 ) -> None:

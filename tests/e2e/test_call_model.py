@@ -121,11 +121,17 @@ def test_many_more_programs(script, program, in_task):
         pytest.param([[Burst("executor", MANY)]], id="executor"),
         pytest.param([[Burst("limited", MANY)]], id="max_workers"),
         pytest.param([[Burst("executor", MANY // 8, "wait")]] * 8, id="eight threads"),
-        pytest.param([[Burst("submit", MANY, "as_completed", "submits")]], id="callbacks"),
         pytest.param(
-            [[Burst("executor", MANY, "wait", "records", cancel_every=10)]], id="cancellation"
+            [[Burst("submit", MANY, "as_completed", "submits")]],
+            id="callbacks",
+            marks=pytest.mark.full,
         ),
-        pytest.param([[Burst("executor", MANY, "asyncio")]], id="asyncio"),
+        pytest.param(
+            [[Burst("executor", MANY, "wait", "records", cancel_every=10)]],
+            id="cancellation",
+            marks=pytest.mark.full,
+        ),
+        pytest.param([[Burst("executor", MANY, "asyncio")]], id="asyncio", marks=pytest.mark.full),
         pytest.param([[Burst("executor", MANY, fail_every=50)]], id="failures"),
         pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id="maps"),
     ],

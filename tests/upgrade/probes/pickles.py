@@ -26,15 +26,7 @@ from grid.api import files
 from grid.api.folders import changes
 from grid.api.pickling import classes, functions, serialize
 
-try:
-    from grid.api.analysis import lost_updates
-    from grid.api.session import process_state
-    from grid.ipc.segment_format import CALL, MANY, ONE
-except ImportError:  # Release 871222d has them under other names.
-    from grid.api import process_state
-    from grid.api.analysis import losses as lost_updates
-    from grid.api.pickling.serialize import CALL, MANY, ONE
-
+ONE, MANY, CALL = 0, 1, 2
 HERE = pathlib.Path(__file__).parent
 Number = typing.TypeVar("Number")
 SEEN = []
@@ -116,6 +108,13 @@ def plain_values():
 
 def sent(label, function):
     """Return a function's bytes, and the identity by which a replay recognises its calls."""
+    # The modules are imported here, because the script's global names are part of its pickles.
+    try:
+        from grid.api.analysis import lost_updates
+        from grid.api.session import process_state
+    except ImportError:  # Release 871222d has them under other names.
+        from grid.api import process_state
+        from grid.api.analysis import losses as lost_updates
     states = {**process_state.capture(), **lost_updates.watched(function)}
     data = functions.dump_function(function, states)
     return {label: data.hex(), f"{label}: identity": process_state.identify(data, states).hex()}
