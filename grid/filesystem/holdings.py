@@ -53,7 +53,9 @@ LEASE_S: Final = 16.0
 writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
-"""For this long after a verification, readers get an unchanged copy without a new hash check."""
+"""The time for which a hash check stays valid. Readers get an unchanged copy without a new check
+during that time.
+"""
 FETCHES_AT_ONCE: Final = 8
 """The number of blobs that one request downloads in parallel. Parallel downloads hide the round
 trips for small files.

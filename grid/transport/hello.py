@@ -84,8 +84,8 @@ class Verdict(codec.Struct, frozen=True):
     the others, or prove to a revoked peer that it was revoked.
     """
     proof: bytes = b""
-    """For `Code.TWIN`, a signature that proves that another running process holds the initiator's
-    permanent key.
+    """A signature that is sent only with `Code.TWIN`. It proves that another running process holds
+    the initiator's permanent key.
     """
 
 

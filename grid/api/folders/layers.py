@@ -48,7 +48,7 @@ Any file beyond this limit is deferred: it is stored as a separate blob, which a
 only when a task needs the file.
 """
 LAYERS_MAX: Final = 32
-"""When there are this many layers, the newest ones are merged. A new worker fetches layers one by
+"""The number of layers at which the newest ones are merged. A new worker fetches layers one by
 one, so there must not be many.
 """
 SMALL_LAYER_NAMES: Final = 64

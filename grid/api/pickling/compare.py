@@ -36,8 +36,8 @@ BYTES_MAX = 8 << 20
 because results must not be delayed by a long comparison.
 """
 _IDENTITY_IGNORED = frozenset({str, bytes, tuple, frozenset, types.FunctionType})
-"""For these types, identity doesn't matter. One object that is used twice counts as two equal
-objects.
+"""The types whose objects are compared by value, and not by identity. One object that is used twice
+counts as two equal objects.
 """
 
 # The C pickler has no hooks for sets and strings, so we use the Python implementation.

@@ -54,7 +54,7 @@ class OwnerRequests:
     membership: Membership
     nursery: Nursery
     _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
-    """For each job, the ids of the blobs (stored files) that are not downloaded yet. A user's
+    """Maps each job to the ids of its blobs (stored files) that are not downloaded yet. A user's
     `grid` command downloads them.
     """
 

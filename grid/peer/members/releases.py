@@ -101,7 +101,9 @@ class Releases:
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
     _callers_reported: dict[str, float] = field(default_factory=dict)
-    """For each address, the time at which an incompatible connection from it was last logged."""
+    """Maps each address to the time when this peer last logged an incompatible connection from that
+    address.
+    """
 
     def start(self) -> None:
         """Register the callbacks for failed handshakes, and for answering release 19180a6."""

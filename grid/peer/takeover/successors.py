@@ -60,8 +60,8 @@ A peer that is leaving the grid gives up the job, but may still look ready becau
 It will have disconnected by the end of the delay.
 """
 VOTERS_FIRST_S: Final = 10.0
-"""For this long after a search starts, only voters are asked. Outsiders are asked sooner if no
-voter is still preparing the job.
+"""The time at the start of a search during which only voters are asked. Outsiders are asked sooner
+if no voter is still preparing the job.
 """
 OUTSIDERS_MAX: Final = 8
 """The number of outsiders that are asked in one round. The limit keeps a large grid from installing

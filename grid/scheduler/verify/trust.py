@@ -31,9 +31,9 @@ class Trust(msgspec.Struct, array_like=True):
     `TRUST_RESULTS` more valid results to be trusted again.
     """
     watched: dict[int, list[PeerId]] = {}
-    """For each stage, the peers whose further results in that stage are all checked. A stage is the
-    tasks of one `map` or one submitted function. A peer is listed once its result differs from
-    other peers' results for a reason that does not suggest cheating.
+    """Maps each stage to a list of peers. All further results of those peers in that stage are
+    checked. A stage is the tasks of one `map` or one submitted function. A peer is listed once its
+    result differs from other peers' results for a reason that does not suggest cheating.
     """
     quarantined: list[PeerId] = []
     """The peers that were caught lying. They get no more tasks, and their results don't count."""

@@ -103,8 +103,8 @@ class Verifier:
         self._speculator = context.speculator
         self._owners = Owners({members.owner, members.chain_of(scheduler.me)[-1].owner})
         self._known: dict[PeerId, bytes] = {}
-        """For each peer, the owner under which its votes are counted. Several owners may count as
-        one (see `owners.py`). An entry stays even after the peer disconnects.
+        """Maps each peer to the owner under which the peer's votes are counted. Several owners may
+        count as one (see `owners.py`). An entry stays even after the peer disconnects.
         """
 
     # ---- who may run what ----

@@ -24,7 +24,7 @@ from grid.worker.processes.fork_server import ForkServer, WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 
 PAUSE_S: Final = 2.0, 10.0
-"""When a job starts, a replacement spare starts after a random delay in this range.
+"""The range of the random delay between the start of a job and the start of a new spare.
 
 A spare's imports take 0.1 s of processor time, and the job's first workers need the processor more
 urgently. The delay is random so that daemons on one machine don't all start their spares together.

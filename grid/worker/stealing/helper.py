@@ -168,7 +168,8 @@ class Helper:
         self._retired: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._unfit_reported_to: dict[JobId, tuple[PeerId, bytes, int]] = {}
-        """For each job that can't run here, the leader that was last notified of that.
+        """Maps each job that this peer can't run to the last leader that it has notified about the
+        problem.
 
         A leader is identified by (peer, branch, epoch). The branch names the leader's version of
         the job's history, and the epoch is its term of office.
