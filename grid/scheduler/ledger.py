@@ -135,7 +135,9 @@ class Ledger:
         if index is None:
             index = self.next_stage
             self.next_stage += 1
-        assert index < self.next_stage, f"stage {index} is not below {self.next_stage}"
+        assert index < self.next_stage, (
+            f"stage {index} is not below the next stage number, {self.next_stage}"
+        )
         assert index not in self._stages, f"stage {index} is open already"
         stage = StageState(index, name, ordered, options, function, function_size, parent)
         self._stages[index] = self._live[index] = stage

@@ -439,6 +439,7 @@ class EventRecorder(Recorder):
         Raises OSError if the output exceeds its limit or the disk is nearly full.
         """
         if self.length[fd] + len(data) > limits.LOG_BYTES_MAX:
+            # The user reads: "the job's output can't be kept: it is larger than N MiB".
             raise OSError(errno.EFBIG, f"it is larger than {limits.LOG_BYTES_MAX >> 20} MiB")
         is_due = (
             self.length[fd] // OUTPUT_CHECK_BYTES

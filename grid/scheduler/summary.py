@@ -123,7 +123,7 @@ def unpack_outcome(data: bytes) -> Outcome:
     try:
         return codec.decode(zlib.decompressobj().decompress(data, OUTCOME_BYTES_MAX), Outcome)
     except zlib.error as error:
-        raise CodecError(f"not an outcome: {error}") from None
+        raise CodecError(f"the job's stored outcome can't be decompressed: {error}") from None
 
 
 def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:

@@ -121,6 +121,7 @@ def explain(
         bundle.hi - bundle.at for worker in runner.workers for bundle in worker.bundles.values()
     )
     if running:
+        # `add` puts the count first: "1 task is running on desk" or "3 tasks are running on desk".
         add("running", running, f"is running on {here}", f"are running on {here}")
     elsewhere = lead.scheduler.unsettled - queued - running
     gate = lead.scheduler.gate

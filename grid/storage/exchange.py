@@ -134,5 +134,7 @@ def name_of(path: str) -> str:
     """
     name = os.path.basename(path)
     if name in ("", ".", "..") or not (name.isascii() and name.isprintable()):
-        raise OSError(errno.EINVAL, "not a file of the job", ascii(path[:200]))
+        raise OSError(
+            errno.EINVAL, "the path does not end in a printable ASCII file name", ascii(path[:200])
+        )
     return name

@@ -150,6 +150,7 @@ class Dialler:
                 except (OSError, HandshakeError) as error:
                     tried[address] = f"{format_address(address)}: {brief(error)}"
                     protocol = error.theirs if isinstance(error, VersionMismatch) else protocol
+        # The full message is "peer ID can't be reached: REASONS".
         raise PeerUnreachable(
             peer, "; ".join(tried.values()) or "no address is known for it", protocol
         )

@@ -246,8 +246,9 @@ class Link:
                 self._answering[number].cancel()
         elif kind == BYE:
             if self.finishing:
-                raise ChannelClosed("closed by both ends")
-            self.finish(f"the other end closed it: {bytes(payload[:200]).decode(errors='replace')}")
+                raise ChannelClosed("the connection was closed by both ends")
+            reason = bytes(payload[:200]).decode(errors="replace")
+            self.finish(f"the other end closed the connection: {reason}")
         else:
             raise ChannelClosed("the other end broke the frame format")
 

@@ -288,7 +288,7 @@ class Mesh:
 
     def _remote(self, peer: PeerId) -> Remote:
         if peer == self.id:
-            raise PeerUnreachable(peer, "it is this peer itself")
+            raise PeerUnreachable(peer, "that id belongs to this peer itself")
         remote = self._remotes.get(peer)
         if remote is None:
             remote = self._remotes[peer] = Remote(peer)
@@ -438,7 +438,7 @@ class Mesh:
         return remote.dial
 
     async def _dial(self, remote: Remote, dial: Dial, addresses: Sequence[Address]) -> None:
-        why, protocol = "this peer failed to dial", None
+        why, protocol = "the attempt to connect did not finish", None
         self.counters["dials"] += 1
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.

@@ -223,7 +223,7 @@ class HandshakeState:
         if self._dead or self._next >= len(_MESSAGES):
             raise NoiseError("this handshake is over")
         if writing != ((self._next % 2 == 0) == self._initiator):
-            raise NoiseError("it is the other end's turn")
+            raise NoiseError("a handshake message was read or written out of turn")
         return _MESSAGES[self._next]
 
     def _mix_dh(self, token: str) -> None:

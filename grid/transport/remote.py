@@ -86,7 +86,7 @@ class Remote:
         self.blobs = link
         self.blob_links.append(link)
         for old in list(self.blob_links)[:-BLOB_LINKS_MAX]:
-            old.end("replaced by newer connections")
+            old.end("the connection was replaced by newer connections")
 
     def remove_blob_link(self, link: Link) -> None:
         """Forget a link that has ended. Do nothing if it was not a link for blobs."""

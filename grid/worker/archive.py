@@ -29,6 +29,7 @@ class _BoundedReader(io.BufferedReader):
 
     def read(self, size: int | None = -1, /) -> bytes:
         if size is None or not 0 <= size <= READ_BYTES_MAX:
+            # `unpack` reports this as "the job's archive is damaged: a header is too long".
             raise ValueError("a header is too long")
         return super().read(size)
 

@@ -58,8 +58,8 @@ class Pace:
 
     def record(self, tasks: int, elapsed_s: float) -> None:
         """Record that one worker took `elapsed_s` seconds to run `tasks` tasks."""
-        assert tasks > 0, f"a duration was measured for {tasks} tasks"
-        assert elapsed_s >= 0, f"tasks took {elapsed_s} seconds"
+        assert tasks > 0, f"the number of timed tasks must be positive, but is {tasks}"
+        assert elapsed_s >= 0, f"the tasks' duration is negative: {elapsed_s} s"
         weight = DECAY ** min(4.0, elapsed_s / limits.GRAIN_S + tasks / limits.GRAIN_TASKS_MAX)
         self._seconds = self._seconds * weight + elapsed_s
         self._tasks = self._tasks * weight + tasks

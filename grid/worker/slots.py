@@ -61,7 +61,7 @@ class Slots:
 
         `memory_bytes` limits the total memory that running tasks may declare. Zero means no limit.
         """
-        assert total >= 0, f"the number of slots is {total}"
+        assert total >= 0, f"the number of slots is negative: {total}"
         self.given_tags = self.tags = frozenset(tags)
         self.pool = pool
         self.total = total

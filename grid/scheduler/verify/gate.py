@@ -47,7 +47,9 @@ def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate
         return OpenGate(context.scheduler)
     recorder = context.scheduler.recorder
     assert run.replica is not None, f"job {run.job.hex()[:8]} has --verify but no log"
-    assert isinstance(recorder, EventRecorder), f"a verified job has a {type(recorder).__name__}"
+    assert isinstance(recorder, EventRecorder), (
+        f"a job with --verify needs an EventRecorder, but has a {type(recorder).__name__}"
+    )
     account = Account(
         run.replica.job_state.notes,
         recorder,

@@ -30,6 +30,8 @@ from dht.core.identity import PeerId
 from grid.ipc.verification import READS
 from grid.scheduler.verify.differences import DRIFT
 
+# Each cause completes a message such as "results of FUNCTION differ between machines and can't be
+# verified: CAUSE".
 FAILS: Final = "it fails on some machines, or in different ways"
 UNSTEADY: Final = "each run gives a different result"
 SETTINGS: Final = (

@@ -40,6 +40,7 @@ class Room:
         if over > 0 and size <= self.quota_bytes:
             self.free(over)
         if self.used_bytes + size > self.quota_bytes:
+            # The full message is "no room in FOLDER for N bytes: REASON".
             reason = (
                 f"{self.used_bytes} of its {self.quota_bytes} bytes are in use by live jobs; "
                 "raise the quota"

@@ -171,6 +171,7 @@ class Transfer:
                 if len(data) == length:
                     holder.failures = 0
                     return data
+                # Each reason describes the holder. `BlobUnavailable` lists them by peer.
                 error = f"sent {len(data)} bytes instead of {length}"
             if timeout_scope.cancelled_caught:
                 error = f"took over {trio.current_time() - asked_s:.0f} s"

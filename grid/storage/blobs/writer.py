@@ -82,8 +82,8 @@ class Writer:
         """
         if len(hashes) != self.chunks * BLOB_ID_BYTES:
             raise ValueError(
-                f"not a list of this blob's chunk hashes: {len(hashes)} bytes "
-                f"for {self.chunks} chunks"
+                f"the list of chunk hashes has {len(hashes)} bytes, "
+                f"but the blob's {self.chunks} chunks need {self.chunks * BLOB_ID_BYTES}"
             )
         self.have.clear()
         if not self._fresh:

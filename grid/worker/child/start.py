@@ -26,7 +26,9 @@ from grid.ipc.channel import Channel
 def start_child(channel: Channel) -> wire.Setup:
     """Receive and apply the setup, report to the daemon that we are ready, and return the setup."""
     setup, _ = channel.receive()
-    assert isinstance(setup, wire.Setup), f"the first message is a {type(setup).__name__}"
+    assert isinstance(setup, wire.Setup), (
+        f"the first message must be a Setup, but is a {type(setup).__name__}"
+    )
     os.environ.clear()
     os.environ.update(setup.env)
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:

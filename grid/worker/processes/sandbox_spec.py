@@ -37,7 +37,7 @@ def libraries() -> dict[str, Path]:
     for name in ("cloudpickle", "msgspec", "fsspec"):
         spec = importlib.util.find_spec(name)
         assert spec is not None, f"{name} is not installed"
-        assert spec.origin is not None, f"{name} has no file"
+        assert spec.origin is not None, f"the package {name} has no location on disk"
         found[name] = Path(spec.origin).parent
     return found
 

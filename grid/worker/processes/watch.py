@@ -251,6 +251,7 @@ class Watch:
                     os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
+        # `what` is a phrase such as "had more than 2.0 GiB of files". `option` raises that limit.
         return LimitError(
             f"the job {what} on {self._limits.name}: "
             f"to allow more there, use grid leave; grid join -d {option}"
@@ -414,7 +415,7 @@ class Watch:
                     os.setpriority(os.PRIO_PROCESS, thread, 19)
                 if self._limits.cores and not capacity.allowed_cores(thread) <= cores:
                     raise self._error(
-                        f"took other cores, outside its allowed set of {len(cores)}", "--cores N"
+                        f"took other cores than the {len(cores)} that it may use", "--cores N"
                     )
 
     def _check_free_disk(self, threads: usage.Threads) -> None:
@@ -426,6 +427,7 @@ class Watch:
             raise self._full_error("went on writing")
 
     def _full_error(self, what: str) -> LimitError:
+        # `what` is a phrase such as "went on writing".
         return LimitError(
             f"the job {what} when the disk of {self._limits.name} was nearly full: free some space"
         )
@@ -448,6 +450,7 @@ class Watch:
         try:
             used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
+            # This reads "the job's folders are nested more than N deep on MACHINE".
             raise LimitError(f"the job's {error} on {self._limits.name}") from None
         except OSError as error:
             self._denials += isinstance(error, PermissionError)
