@@ -60,7 +60,7 @@ class FileList:
             # from being deleted. We skip it, because the pages list those files.
             if entry["name"] == listing.STAND_IN and entry["start"]:
                 if entry["whole"] > listing.PAGE_BYTES_MAX:
-                    raise _damaged(f"one of its pages has {entry['whole']} bytes")
+                    raise _damaged(f"one of its pages is too large ({entry['whole']} bytes)")
                 self._pages.append(
                     b"".join(packs.bodies({**entry, "start": 0, "size": entry["whole"]}))
                 )

@@ -139,8 +139,8 @@ class Follower:
     def _lost(self) -> Failure:
         """Return the error for a peer that did not come back. The job may still be running."""
         how = (
-            f"on another machine of the grid: grid logs -f {short(self.job)}; or here, "
-            "after grid join -d"
+            f"on another machine of the grid: grid logs -f {short(self.job)}; or follow it here, "
+            "after restarting the peer with grid join -d"
         )
         text = "this machine's peer is gone; the job continues if another machine has a copy"
         return Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)

@@ -111,7 +111,9 @@ def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
 
     if not jobs:
         raise ControlError(
-            "unknown-job", "you haven't submitted a job from this machine", "all jobs: grid jobs"
+            "unknown-job",
+            "you haven't submitted a job from this machine",
+            "list all jobs: grid jobs",
         )
     job = in_order(jobs)[0]
     what = f"{job.get('name')} ({short(str(job['id']))}, {job.get('state')})"

@@ -40,7 +40,7 @@ def _decoded_grant(record: Record) -> Grant:
     try:
         return decode(record.value, Grant)
     except CodecError as error:
-        raise RecordError(f"not a grant: {error}") from None
+        raise RecordError(f"the record's value is not a grant: {error}") from None
 
 
 def register(node: Node) -> None:

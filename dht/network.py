@@ -24,8 +24,6 @@ from trio.abc import HalfCloseableStream
 
 from dht.address import Address as Address
 
-DATAGRAM_BYTES_MAX = 1_400
-"""The size limit for a datagram. It is low enough to avoid fragmentation on Ethernet and PPPoE."""
 RECEIVE_BUFFER_BYTES = 2_048
 """The size of the buffer for one datagram. Every valid datagram is smaller. A datagram that doesn't
 fit is truncated and then rejected.

@@ -181,7 +181,7 @@ def _drop(kept: Views, name: str) -> None:
         raise Failure(
             "view-used",
             f"{name} is used by {', '.join(users)}",
-            f"first: grid view {users[0]} --drop",
+            f"drop the views that use it first: grid view {users[0]} --drop",
             status=FAILED,
         )
     kept.drop(name)

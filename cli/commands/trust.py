@@ -43,6 +43,7 @@ def trust(
     if json:
         console.record(found)
         return
+    # For example: "This machine has no sandbox. It runs only its own jobs".
     whose = "its own jobs and jobs from these machines:" if found["trusted"] else "its own jobs"
     what = (
         "runs all jobs in a sandbox. Its secrets can be read only by"

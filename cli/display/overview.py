@@ -409,13 +409,14 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     if state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.get("quarantined"):
-        return f"quarantined by the owner of job {short(findings[0]['job'])}: a wrong result", "red"
+        job_id = short(findings[0]["job"])
+        return f"quarantined by the owner of job {job_id} for a wrong result", "red"
     if any(
         peer.get("id") in job.get("verify", {}).get("quarantined", ())
         for job in jobs
         if job.get("state") in LIVE_STATES
     ):
-        return "quarantined from a running job: a wrong result", "red"
+        return "quarantined from a running job for a wrong result", "red"
     if copy := peer.get("copy"):
         return f"a duplicate of this peer at {copy} was refused", "yellow"
     if reason := peer.get("idle_because"):

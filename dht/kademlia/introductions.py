@@ -105,7 +105,7 @@ class Introductions:
             if packet.kind == Kind.ANSWER and start == 0:
                 self._learn(packet.body)
         if packet.kind != Kind.ANSWER:
-            raise Unanswered("the peer does not accept this peer as a member")
+            raise Unanswered("the remote peer does not accept this peer as a member")
 
     def _learn(self, body: bytes) -> int:
         """Store the certificates in a `Welcome` and return the full length of their chain.
@@ -129,7 +129,7 @@ class Introductions:
         while self.trust.member(key, self._clock()) is None:
             packet = await self.rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
             if packet.kind != Kind.ANSWER:
-                raise Unanswered("the peer does not accept this peer as a member")
+                raise Unanswered("the remote peer does not accept this peer as a member")
             offset += CERTIFICATES_MAX
             if self._learn(packet.body) <= offset and self.trust.member(key, self._clock()) is None:
                 raise Unanswered("the peer sent no valid certificate chain for the requested key")

@@ -378,7 +378,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             if packet.kind == Kind.ANSWER:
                 return packet.body
             await self.introductions.introduce(contact)
-        raise Unanswered("the peer does not accept this peer as a member")
+        raise Unanswered("the remote peer does not accept this peer as a member")
 
     async def _ask_for(self, contact: Contact, kind: Kind, body: Struct, type_: type[T]) -> T:
         answer = await self.call(contact, kind, encode(body))

@@ -122,7 +122,7 @@ def checkpoint(state: object) -> None:
     loop = _script_session().loop
     if loop is None:
         _warn_not_saved(
-            f"no grid.resume was called, so nothing would restore the state; {_EXAMPLE}"
+            f"grid.resume was not called, so nothing would restore the state; {_EXAMPLE}"
         )
         return
     caller = sys._getframe(1)

@@ -22,7 +22,8 @@ from typing import Any
 import trio
 from trio.abc import HalfCloseableStream
 
-from dht.network import DATAGRAM_BYTES_MAX, Address, Network
+from dht.core.datagram import DATAGRAM_BYTES_MAX
+from dht.network import Address, Network
 from simulations.doubles.streams import MemoryStream, stream_pair
 
 DATAGRAMS_QUEUED_MAX = 4_096

@@ -286,7 +286,7 @@ class Leftovers:
                 self._warned = True
                 _warn(
                     f"the script removed {listed([name])}, "
-                    "and couldn't see what other machines had written there"
+                    "but it could not see what tasks on other machines had written to that path"
                 )
 
     def names(self, below: str = "") -> list[str]:
@@ -355,7 +355,7 @@ class Leftovers:
             )
         if several:
             _warn(
-                f"several machines each wrote their own {listed(several)}; "
+                f"several machines each wrote their own version of {listed(several)}; "
                 "copies that differ are kept as NAME.~1~ and so on"
             )
         if cut:
@@ -365,12 +365,12 @@ class Leftovers:
             )
         if lost:
             how = (
-                "write results to a relative path, and remove other files "
-                "or create them with tempfile"
+                "Write results to a relative path. Remove temporary files before the task ends, "
+                "or create them with the tempfile module"
             )
             raise GridError(
-                f"{listed(lost)} stayed in a sandbox, because each file is "
-                f"too large to return or on a machine that is gone: {how}"
+                f"{listed(lost)} stayed in a sandbox and could not be returned to you. Each such "
+                f"file is too large, or is on a machine that is no longer reachable. {how}"
             )
 
 

@@ -95,8 +95,8 @@ def hidden_path_message(
     """
     if outside_writes.current.elsewhere(path):
         return (
-            f"the sandbox on {setup.name} lacks what tasks on other machines wrote to {path}: "
-            "use a relative path"
+            f"the sandbox on {setup.name} lacks the data that tasks on other machines wrote to "
+            f"{path}: use a relative path"
         )
     is_file = "." in os.path.basename(path)[1:] and os.path.dirname(path) != "/"
     # If the file lies directly in the home directory or /tmp, suggest sharing just the file,
@@ -106,7 +106,7 @@ def hidden_path_message(
     what = share if by_folder else path
     return (
         f"the sandbox on {setup.name} hides {what}: "
-        f"if that machine has it, type there: {how_to_share(share, mode)}"
+        f"if that machine has this path, share it by typing there: {how_to_share(share, mode)}"
     )
 
 
@@ -119,8 +119,8 @@ def read_only(path: str, setup: wire.Setup) -> str:
         )
     folder = os.path.dirname(path).rstrip("/") or path
     return (
-        f"the sandbox on {setup.name} is read-only there: {how}, "
-        f"or type on that machine: {how_to_share(folder, ':rw')}"
+        f"the sandbox on {setup.name} is read-only at {folder}: {how}, "
+        f"or make the folder writable by typing on that machine: {how_to_share(folder, ':rw')}"
     )
 
 
@@ -128,7 +128,10 @@ def no_network(session: bool) -> str:
     """Return the message for a missing network. `session` is True under `grid.connect`."""
     how = "grid.connect(network=True)" if session else "grid submit --network"
     allow = "grid leave; grid join -d --allow-network"
-    return f"the sandbox has no network: ask for it with {how}, on machines that allow it ({allow})"
+    return (
+        f"the sandbox has no network: ask for it with {how}. The job then runs only on machines "
+        f"that allow network access (to allow it, type on the machine: {allow})"
+    )
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
@@ -163,8 +166,8 @@ def note(error: BaseException, setup: wire.Setup, session: bool) -> str:
         and ("table" not in text or outside_writes.current.left())
     ):
         return (
-            f"the sandbox on {setup.name} hides the machine's files: "
-            f"use a relative path, or {how_to_share('FOLDER')}"
+            f"the sandbox on {setup.name} hides that machine's own files from the job: use a "
+            f"relative path, or share a folder by typing on that machine: {how_to_share('FOLDER')}"
         )
     path = os.fsdecode(name) if isinstance(name, str | bytes | os.PathLike) else ""
     if os.strerror(errno.EROFS) in text:

@@ -88,7 +88,7 @@ class SavedFiles:
             return (
                 f"the files outside the job's folder ({listed(own)}) hold more than "
                 f"{BYTES_MAX >> 30} GiB; "
-                "use a relative path, or the module tempfile"
+                "use a relative path, or create temporary files with the tempfile module"
             )
         for name, stream in self._open():
             if stream is None:

@@ -41,6 +41,7 @@ def is_session(setup: wire.Setup) -> bool:
 
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
+    """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
     if any(part.startswith(".") and part.strip(".") for part in path.split("/")):
         return "was not sent with the job: files whose names begin with a dot are never sent"
     if is_session(setup):

@@ -53,8 +53,8 @@ _NAMED = (
 
 CALLED, DEFINITIONS, DATA = (
     "a called function, with its globals",
-    "all functions, without theirs",
-    "data, which names them",
+    "all functions and classes, without their globals",
+    "a global variable, which refers to functions and classes by name",
 )
 """The three parts of `__main__` that a pickler can be writing:
 
