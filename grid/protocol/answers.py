@@ -238,7 +238,7 @@ def _check_plain(value: Any, depth: int = 0) -> None:
     """
     if isinstance(value, list | dict):
         if depth >= DEPTH_MAX:
-            raise ValueError(f"it is nested too deeply (more than {DEPTH_MAX} levels)")
+            raise ValueError(f"the JSON is nested too deeply (more than {DEPTH_MAX} levels)")
         for each in value.values() if isinstance(value, dict) else value:
             _check_plain(each, depth + 1)
     elif (isinstance(value, int) and value.bit_length() > 63) or (

@@ -125,6 +125,6 @@ def _hash_of(receipt: Receipt, task: int) -> bytes:
     at = (task - receipt.lo) * HASH_BYTES
     if not 0 <= at <= len(receipt.hashes) - HASH_BYTES:
         raise RefusedError(
-            f"a receipt covers other tasks: it starts at task {receipt.lo} and lacks task {task}"
+            f"the receipt that starts at task {receipt.lo} has no hash for task {task}"
         )
     return receipt.hashes[at : at + HASH_BYTES]

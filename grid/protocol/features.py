@@ -35,7 +35,7 @@ ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",
-    FORMAT_1: "run jobs that release 19180a6 started",
+    FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

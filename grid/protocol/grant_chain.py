@@ -173,7 +173,7 @@ def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
         links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders
     )
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
-        raise RefusedError("the grant passes on tasks that its giver was not granted")
+        raise RefusedError("the grant passes on tasks that its signer was not granted")
     named = {
         ref
         for link in links

@@ -67,6 +67,8 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
             for each in (machines if machine is own else [own])
             if each.protocol > machine.protocol
         ]
+        # A full sentence reads: "laptop should be updated: it runs peergrid 1.0, and desktop runs
+        # 1.1".
         runs = (
             f"it runs peergrid {machine.version}"
             if machine.version

@@ -177,7 +177,12 @@ class ReplicaClient:
             with trio.move_on_after(timeout_s):
                 return decode(await self._links.request(peer, encode(message), timeout_s))
         except (TransportError, OSError, CodecError, trio.TooSlowError) as error:
-            log.debug("peer %s: %s: %s", peer.hex()[:8], type(message).__name__, error)
+            log.debug(
+                "peer %s sent no valid reply to %s: %s",
+                peer.hex()[:8],
+                type(message).__name__,
+                error,
+            )
         return None
 
     async def survey(self, peer: PeerId, survey: Survey, timeout_s: float) -> Surveyed | None:

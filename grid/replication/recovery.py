@@ -225,7 +225,10 @@ class QuorumRecovery:
         verdict = judge(replica.node, end, raft_log.config, answers, replica.spec.options.strict)
         self.waiting = _waiting_message(replica, verdict)
         log.debug(
-            "job %s: no leader: %s; %s", replica.job.hex()[:8], verdict.step.value, self.waiting
+            "job %s has no leader (recovery step: %s): %s",
+            replica.job.hex()[:8],
+            verdict.step.value,
+            self.waiting,
         )
         if verdict.step is Step.FINAL:
             keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
@@ -309,6 +312,7 @@ def _waiting_message(replica: Replica, verdict: Verdict) -> str:
     """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
     names = ", ".join(sorted(node.peer.hex()[:8] for node in verdict.missing))
+    # `what` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
         case Step.STRICT:
             what = "a strict job waits for a majority of them"

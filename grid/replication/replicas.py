@@ -198,7 +198,9 @@ class ReplicaManager:
             else:
                 await self._forget(place)
         except OSError as error:
-            log.warning("%s can't be read now: %s", place, error)
+            log.warning(
+                "the replica in %s can't be read now, and will be loaded later: %s", place, error
+            )
             if self._store.holds_data(place):
                 aside.report(
                     self._store.folder.parent, place, f"the job's journal can't be opened ({error})"
@@ -209,11 +211,14 @@ class ReplicaManager:
         try:
             kept = self._store.set_aside(place, reason)
         except OSError as error:
-            log.warning("%s can't be read (%s) or moved (%s)", place, reason, error)
+            log.warning(
+                "the replica in %s can't be read (%s) or moved aside (%s)", place, reason, error
+            )
             aside.report(self._store.folder.parent, place, reason)
         else:
             log.warning(
-                "unreadable replica %s was moved to %s, and its group will replace it: %s",
+                "unreadable replica %s was moved to %s, "
+                "and the job's other replicas will replace it: %s",
                 place,
                 kept,
                 reason,
@@ -556,7 +561,9 @@ class ReplicaManager:
                     # election this replica has not heard of yet. Such a leader will repeat the
                     # request later.
                     elif not replica.knows(peer):
-                        raise RefusedError("only members of its group may dismiss a replica")
+                        raise RefusedError(
+                            "only a member of the job's replica group may dismiss a replica"
+                        )
             case _:
                 raise RefusedError(f"{type(message).__name__} is not a message for replicas")
 

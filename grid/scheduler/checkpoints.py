@@ -210,7 +210,7 @@ class LoggedCheckpoints(Checkpoints):
         }
         if why := await self._replicate(blobs, len(message.blobs)):
             recorder.tell(
-                "checkpoint", f"a checkpoint was left out, so the job's log keeps growing: {why}"
+                "checkpoint", f"a checkpoint was skipped, so the job's log keeps growing: {why}"
             )
             return
         if scheduler.ledger.next_stage != next_stage:
@@ -256,7 +256,10 @@ class LoggedCheckpoints(Checkpoints):
                     if not self._copies.holders(blob):
                         await self._place.data.recover(None, blob)
         if patience.cancelled_caught:
-            return "too few machines could keep a copy; grid doctor checks their disks"
+            return (
+                "too few machines could keep a copy of the checkpoint; "
+                "run `grid doctor` on the job's machines to check their disks"
+            )
         # Any replica may turn out to be the only survivor, so wait for the slower replicas too.
         # They get as much extra time as the majority took.
         with trio.move_on_after(AGAIN_S + trio.current_time() - began_s):

@@ -41,7 +41,7 @@ class Delivery(Generic[T]):
 
     def add(self, lo: int, hi: int, size: int, item: T) -> None:
         """Add the outcome of tasks [lo, hi). Its `size` in bytes will count against the credit."""
-        assert lo < hi, f"[{lo}, {hi}) is empty"
+        assert lo < hi, f"the range of tasks [{lo}, {hi}) is empty"
         if self._ordered:
             assert lo >= self.next, f"task {lo} was delivered already; the next is {self.next}"
             assert lo not in self._waiting, f"task {lo} was added twice"

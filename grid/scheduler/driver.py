@@ -109,7 +109,7 @@ async def serve_driver(
                         )
                     except OSError as error:
                         raise RefusedError(
-                            f"the file with its tasks' arguments can't be read: {error.strerror}"
+                            f"the file of task arguments can't be read: {error.strerror}"
                         ) from None
                     producer.handle(message, body)
                 case wire.Files() if checkpoints.files is not None:
@@ -165,6 +165,7 @@ def killed(driver: Child, machine: str) -> str:
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
+    # Example result: "on laptop, where it used 7.5 of 8.0 GB of memory (more than was free)".
     why = " (more than was free)" if driver.why else ""
     used = f"{driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB"
     return f"on {machine}, where it used {used} of memory{why}"

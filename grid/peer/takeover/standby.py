@@ -60,8 +60,8 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
     if untested := search.untested_voters:
         names = candidates.jobs.names(untested)
         reasons.append(
-            "machines with an earlier release can't be asked whether they can run the job: upgrade "
-            f"{names}"
+            "machines with an earlier release can't be asked whether they can run the job: "
+            f"upgrade peergrid on {names}"
         )
     return "leave this machine on: no other machine has shown that it can run the job", reasons
 

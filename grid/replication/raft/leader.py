@@ -162,7 +162,7 @@ class LeaderRole(RaftBase):
         """Append entries to the log, send them to the followers, and write them to disk."""
         self._require(
             entries[0].index == self.log.last_index + 1,
-            f"a leader only appends, but was given entry {entries[0].index}",
+            f"the leader must append at index {self.log.last_index + 1}, not {entries[0].index}",
         )
         self.log.append(entries, self.commit)
         if any(entry.kind is Kind.CONFIG for entry in entries):
@@ -188,7 +188,9 @@ class LeaderRole(RaftBase):
     ) -> None:
         previous = progress.next - 1
         previous_term = self.log.term_at(previous)
-        assert previous_term is not None, f"entry {previous} is before {self.log.base_index}"
+        assert previous_term is not None, (
+            f"entry {previous} is before the log's base index {self.log.base_index}"
+        )
         self._send(
             point,
             node,

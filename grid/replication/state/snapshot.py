@@ -201,7 +201,8 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:
             raise ValueError(
-                f"stage {packed.opened.stage} is not between {before} and {snapshot.next_stage}"
+                f"stage {packed.opened.stage} is out of order: its number must be above {before} "
+                f"and below {snapshot.next_stage}"
             )
         before = packed.opened.stage
         _restore_stage(job_state, names, packed)

@@ -221,7 +221,7 @@ class Helpers:
         if not self._policy.may_lead():
             return Nothing()
         if self._is_barred(thief):
-            self.reasons[thief] = "it is quarantined for a wrong result"
+            self.reasons[thief] = "the machine is quarantined because it returned a wrong result"
             # `_placement.asked` lists the peers that have asked for tasks, but a peer is never
             # added to it while quarantined. If the thief is listed, it was therefore quarantined
             # during this job, and the user was notified at that time.

@@ -111,7 +111,7 @@ class Reclaimer:
                 CodecError,
                 trio.TooSlowError,
             ) as error:
-                log.debug("nothing to take back from %s: %s", victim.hex()[:8], error)
+                log.debug("tasks could not be taken back from peer %s: %s", victim.hex()[:8], error)
         return False
 
     def _take(self, victim: PeerId, give: Give) -> bool:
