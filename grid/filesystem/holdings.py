@@ -194,7 +194,9 @@ class Holdings:
                 path = await self._fetcher.fetch(blob, content.size, sources, owner=pins)
                 await arrivals.send(_Fetched(blob, path, content.size, cold))
             except (*BLOB_ERRORS, OSError) as error:
-                log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
+                log.debug(
+                    "this machine could not store a copy of blob %s: %s", blob.hex()[:12], error
+                )
                 self._reserved_bytes -= reserved.pop(blob)
 
         async def secure() -> None:
@@ -247,7 +249,9 @@ class Holdings:
                 self._link(blob, path, temp)
                 secured.append((blob, path.stat()))
             except OSError as error:
-                log.debug("no copy of %s was made: %s", blob.hex()[:12], error)
+                log.debug(
+                    "this machine could not store a copy of blob %s: %s", blob.hex()[:12], error
+                )
         return secured
 
     def _link(self, blob: BlobId, path: Path, temp: Path) -> None:

@@ -81,7 +81,7 @@ class Peers:
             )
             return codec.decode(codec.decode(data, messages.Files).data, kind)
         except (TransportError, trio.TooSlowError, codec.CodecError) as error:
-            raise NoAnswer(str(error) or "no answer in time") from error
+            raise NoAnswer(str(error) or "the peer did not answer in time") from error
 
     async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.

@@ -192,7 +192,7 @@ class FileService:
             if left and strict:
                 hint = (
                     "add a machine that has room for these files, "
-                    "or lose them with: grid leave --forget --force"
+                    "or leave anyway and lose them with: grid leave --forget --force"
                 )
                 raise ControlError(
                     "files-here",

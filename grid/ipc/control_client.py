@@ -81,7 +81,8 @@ DISPLACED = "displaced"
 uses the same identity.
 """
 DISPLACED_TEXT = (
-    "another machine has this one's identity and keeps it; a disk may have been copied",
+    "another machine has this one's identity, so this machine's peer stopped; "
+    "a disk may have been copied",
     "give this machine a new identity: grid join --new-identity",
 )
 

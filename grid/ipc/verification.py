@@ -50,6 +50,7 @@ results are hashed.
 # for innocent causes of the difference. `PROBED` marks such a run, and each other flag marks one
 # cause.
 PROBED, CLOCK, LOCAL, MACHINE, CHANCE, NUMERIC = 4, 8, 16, 32, 64, 128
+# In these phrases, "it" is the task.
 READS: Final = {
     CLOCK: "it reads the clock",
     MACHINE: "it reads process ids, addresses, or the machine's name, properties or network",
@@ -91,6 +92,6 @@ def parse_mode(text: str) -> Mode | None:
     if (found := re.fullmatch(r"quorum:([0-9])", text)) and 2 <= int(found[1]) <= QUORUM_MAX:
         return Mode(int(found[1]), TRUSTED_SHARE, TRUST_RESULTS)
     raise ValueError(
-        f"{text[:40]!r} is not none, spot:P% (P above 0, up to 100) "
+        f"{text[:40]!r} is not a verification mode: write none, spot:P% (P above 0, up to 100) "
         f"or quorum:N (N from 2 to {QUORUM_MAX})"
     )

@@ -270,7 +270,7 @@ def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[st
         if unknown and not PARSERS.search(code):
             notes.append(
                 f"warning: {', '.join(unknown)} went to the script, not to the grid: "
-                "put options before the script"
+                "put the grid's options before the script's name"
             )
 
 

@@ -186,7 +186,9 @@ class JobRegistry:
             if folders.has_ended(folder) or (
                 job is None and folders.read(folder / "stdout", optional=True)
             ):
-                raise codec.CodecError(f"its {'spec' if job is None else 'outcome'} is missing")
+                raise codec.CodecError(
+                    f"the job's {'spec' if job is None else 'outcome'} is missing"
+                )
         except (OSError, codec.CodecError) as error:
             damaged(folder, error)
             return False

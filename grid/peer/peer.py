@@ -683,7 +683,9 @@ class Peer:
         self.services.slots.draining = True
         helped = list(self._helper.jobs.values())
         if helped:
-            await note(f"handing back work of {len(helped)} job{'s' * (len(helped) != 1)}")
+            await note(
+                f"handing back the unfinished tasks of {len(helped)} job{'s' * (len(helped) != 1)}"
+            )
             with trio.move_on_after(LEAVE_S):
                 for job in helped:
                     if job.remote is not None:

@@ -108,6 +108,7 @@ def plan_query(
             stages = _stages(context, frame.execution_plan(), scalars)
             texts = [_describe(context, number, stage) for number, stage in enumerate(stages)]
         except Exception as error:
+            # The reason completes a sentence, as in "One task runs this query: it reads no files."
             reason = (
                 error
                 if isinstance(error, Unsplittable)
@@ -254,14 +255,14 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
             node.text and _DERIVED.sub("", text) != _DERIVED.sub("", node.text)
         ):
             raise Unsplittable(
-                f"its {text.partition(':')[0]} operator changes when it is sent to workers"
+                f"the query's {text.partition(':')[0]} operator changes when it is sent to workers"
             )
         if node.inputs and node.inputs[0].stage is not None:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return
         yield (
             indent
-            + "Runtime filter, if there are few keys: " * node.is_runtime_filter
+            + "Runtime filter (applied only if the join has few keys): " * node.is_runtime_filter
             + (node.text or text)
         )
         for below, its in zip(node.inputs, loaded.children(), strict=True):

@@ -138,7 +138,7 @@ def _check_installed() -> None:
             if sys.argv[0].endswith(".py")
             else ""
         )
-        has = f"this Python has {version or 'none'}"
+        has = f"this Python has {version or 'no DataFusion installed'}"
         raise grid.GridError(
             f"grid.sql needs DataFusion {DATAFUSION}; {has}. Try: "
             f"{run}pip install '{REQUIREMENTS[0]}'"

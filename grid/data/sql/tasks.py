@@ -102,7 +102,9 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
     # A task's memory limit is sized for one core's share of the work, not for a whole query on
     # several cores. The script reacts to this MemoryError by running the query in stages instead.
     if cores > 1 and resources.limit_bytes():
-        raise MemoryError("the task's memory limit allows only one core's share of the query")
+        raise MemoryError(
+            f"the task's memory limit is sized for one core, but the query would use {cores} cores"
+        )
     with local.scratch() as folder, session.explaining(query):
         # Frugal mode needs sort-merge joins, because they can spill to disk. DataFusion plans them
         # only for two or more partitions.

@@ -213,6 +213,7 @@ def _may_save(variables: LoopState, source: Source) -> bool:
     """
     needed = isinstance(source, tcp.Socket)
     if name := variables.forgotten():
+        # Example: "the loop changes `total`, which a takeover would reset: use state[...] instead".
         harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
         warn(
             f"the loop changes `{name}`, {harm}: use state[{name!r}] instead",

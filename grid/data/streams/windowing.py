@@ -110,7 +110,7 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
             last = math.floor(slides)
             first = min(last, math.floor(slides - overlap) + 1)
         except Exception as error:
-            error.add_note(f"in this record of the stream: {record[:200]!r}")
+            error.add_note(f"the error occurred in this record of the stream: {record[:200]!r}")
             raise
         for number in range(first, last + 1):
             if rules.end_s(number) <= found.latest_s - rules.lateness_s:

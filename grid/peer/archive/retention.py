@@ -50,6 +50,7 @@ REMOVALS_MAX: Final = 200
 """One sweep removes at most this many expired jobs, and evicts at most as many. The limit exists
 because a sweep blocks the peer's event loop.
 """
+# These reasons complete the message "job ID was removed from MACHINE at TIME: REASON".
 EXPIRED: Final = "its retention period had ended (grid join --keep)"
 NO_ROOM: Final = "disk space was running low"
 

@@ -553,7 +553,10 @@ class HostedJobs:
                 outcome = codec.decode(data, Outcome)
             except (ControlError, CodecError) as error:
                 log.debug(
-                    "job %s: no outcome from %s: %s", replica.job.hex()[:8], peer.hex()[:8], error
+                    "the outcome of job %s can't be fetched from peer %s: %s",
+                    replica.job.hex()[:8],
+                    peer.hex()[:8],
+                    error,
                 )
                 continue
             assert held is not None

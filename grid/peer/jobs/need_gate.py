@@ -86,7 +86,10 @@ class NeedGate:
         many requests are waiting.
         """
         if self._waiting >= WAITING_MAX:
-            raise RefusedError(f"more than {WAITING_MAX} of the job's processes await a feature")
+            raise RefusedError(
+                f"too many of the job's processes (over {WAITING_MAX}) are waiting "
+                "for a peergrid feature to become available"
+            )
         self._waiting += 1
         self.nursery.start_soon(self._answer, request, post, nested)
 

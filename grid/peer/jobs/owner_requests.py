@@ -42,6 +42,7 @@ that store its log) are chosen first, and then other connected peers.
 """
 DOWNLOADS_MAX: Final = 32
 """The number of jobs whose unfinished downloads this peer tracks at once."""
+# This reason completes the message "job ID was removed from MACHINE at TIME: REASON".
 FORGOTTEN: Final = "its owner ran grid forget"
 
 

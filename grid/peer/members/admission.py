@@ -105,11 +105,13 @@ class Admission:
         """
         member = self.membership
         if role not in ROLES:
-            raise ControlError("usage", f"{role!r} is not a role", f"one of: {', '.join(ROLES)}")
+            raise ControlError(
+                "usage", f"{role!r} is not a role", f"choose one of: {', '.join(ROLES)}"
+            )
         if not member.roles & Role.INVITE:
             raise ControlError(
                 "refused",
-                "this machine may not invite",
+                "this machine may not invite other machines",
                 "run this command on a machine that joined as a member or an admin",
             )
         if ROLES[role] & ~member.roles:

@@ -220,7 +220,8 @@ class Releases:
         if self.mesh.incompatible().get(peer) != FIRST_PROTOCOL:
             return None
         own = read_info(self.profile.info())
-        state = "newer: update peergrid on this machine to talk to it"
+        # The old peer shows this text as our state, so "this machine" means the old one.
+        state = "runs a newer release: update peergrid on this machine to talk to it"
         return codec.encode(
             (
                 own["name"],

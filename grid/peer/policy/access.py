@@ -318,7 +318,11 @@ class Access:
                 if force
                 else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
             )
-            raise ControlError("not-owner", f"the job is {owner}'s", f"{admin}; {mine}")
+            raise ControlError(
+                "not-owner",
+                f"the job is {owner}'s, so this machine may not cancel it",
+                f"{admin}; {mine}",
+            )
 
 
 def _certificate_and_policy(hello: Hello) -> tuple[Certificate, Policy]:

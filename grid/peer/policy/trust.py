@@ -149,7 +149,7 @@ class TrustList:
             "text": f"jobs run in bubblewrap ({self._sandbox.bwrap})",
         }
         if shares:
-            sandbox["text"] += f" and see {', '.join(shares)}"
+            sandbox["text"] += f" and can see these shared paths: {', '.join(shares)}"
         if self.warning:
             sandbox = {
                 "ok": None,
