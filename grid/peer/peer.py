@@ -82,7 +82,7 @@ from grid.replication import aside
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage import trees
 from grid.storage.blobs.fetch import Fetcher
-from grid.storage.blobs.store import BlobStore
+from grid.storage.blobs.store import RESTART, BlobStore
 from grid.storage.copies import KEPT_SHARE, CopyHolder
 from grid.transport.hello import Hello
 from grid.transport.mesh import Mesh
@@ -706,4 +706,4 @@ async def _end_restart(store: BlobStore, aside_blobs: AsideBlobs) -> None:
         await trio.sleep(RESTART_S)
         # This repeats because unreadable data can also appear, or be deleted, while the peer runs.
         await aside_blobs.refresh()
-        store.unpin("restart")
+        store.unpin(RESTART)
