@@ -5,8 +5,8 @@ should not be returned, however. All workers of a sandbox share the folders, and
 say which process wrote a file. One worker could thus return a scratch file that another worker's
 task is about to remove. To prevent that, this module patches Python's file and subprocess
 functions. The patches mark a path as *held* by the running task. Other workers don't return a held
-path to the user. The patches also record which files the job removes, so that copies of those files
-are not returned either.
+path to the user. The patches also record which files the job removes, because another machine may
+have a copy of such a file, which must not be returned either.
 """
 
 from __future__ import annotations

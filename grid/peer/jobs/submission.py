@@ -145,7 +145,7 @@ class Submissions:
         # A peer refuses its own job for only one reason: the job asks for the network, and the peer
         # forbids that.
         if self.access.refusal(spec):
-            if here:
+            if here:  # Only `grid sql` sets this, for a query that reads from a database server.
                 text = (
                     "the database must be queried from this machine, which doesn't allow jobs to "
                     "use the network"

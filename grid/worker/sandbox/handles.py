@@ -213,8 +213,8 @@ def _is_read_only(path: bytes, mounts: list[list[bytes]]) -> bool:
     """Return True if `path` lies on a read-only mount. `mounts` holds [mount point, options] pairs.
 
     The root mount is deliberately ignored. If a file was moved out of the sandbox's view, the
-    kernel reports a path for it that seems to lie on the root mount. The job could otherwise use
-    such a file without being charged for it.
+    kernel reports a path for it that seems to lie on the root mount. If a read-only root
+    mount counted, the job could use such a file without being charged for it.
     """
     above = [mount for mount in mounts if path.replace(b" ", rb"\040").startswith(mount[0] + b"/")]
     return bool(above) and max(above)[1].startswith(b"ro")
