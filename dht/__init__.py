@@ -8,6 +8,7 @@ It knows nothing about jobs. Start with `node.py`.
 - `kademlia/` implements the protocol: requests, routing, lookups and storage.
 - `invites.py` publishes and finds the signed records that state what each invite allows.
 - `discovery.py` finds members on the local network.
-- `network.py` wraps sockets, and `address.py` formats and parses addresses.
+- `network.py` wraps sockets, `interfaces.py` lists this machine's addresses, and `address.py`
+  formats and parses addresses.
 - `supervision.py` keeps an exception in one background task from ending the others.
 """

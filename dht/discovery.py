@@ -116,7 +116,7 @@ class Discovery:
         return [
             each
             for each in found
-            if not each.is_loopback and self._host in ("0.0.0.0", str(each.ip))
+            if not each.is_loopback and self._host in ("0.0.0.0", "::", str(each.ip))
         ]
 
     # ---- multicast DNS ----

@@ -7,6 +7,8 @@ substitute an in-memory network (`simulations.doubles.network`).
   choose a port that is free for both protocols.
 - A datagram that cannot be sent is treated as lost, without an error. A stream that cannot be
   opened raises `OSError`.
+- A socket that is bound to "::" serves IPv4 as well, or only IPv4 if the system lacks IPv6. Callers
+  always see IPv4 addresses in their usual form, and never as "::ffff:10.0.0.5".
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ import trio
 from trio import socket
 from trio.abc import HalfCloseableStream
 
+from dht import interfaces
 from dht.address import Address as Address
 
 RECEIVE_BUFFER_BYTES = 2_048
@@ -36,6 +39,8 @@ RECEIVED_AT_ONCE_MAX = 32
 """The maximum number of datagrams that are read in one turn of the event loop. Batching matters
 during a flood, because a turn of the loop costs more than dropping a datagram.
 """
+IPV4_IN_IPV6 = "::ffff:"
+"""The prefix with which an IPv6 socket writes an IPv4 address."""
 LISTEN_BACKLOG = 256
 PORT_TRIES_MAX = 64
 """The maximum number of attempts to find a port number that is free for both TCP and UDP."""
@@ -86,6 +91,31 @@ class Network(abc.ABC):
     async def open_stream(self, address: Address) -> HalfCloseableStream:
         """Connect to `address`. Raises `OSError`. The caller must set its own timeout."""
 
+    async def open_stream_from(self, port: int, address: Address) -> HalfCloseableStream:
+        """Connect to `address` from the local `port`, which several such connections may share.
+
+        Port 0 picks a free port, which `local_address` then reveals. If two machines connect to
+        each other's ports at the same time, they get one connection although neither listens. This
+        is TCP's simultaneous open. Raises `OSError`.
+        """
+        raise OSError(errno.EOPNOTSUPP, "this network cannot choose a connection's local port")
+
+    def own_hosts(self) -> list[str]:
+        """Return this machine's IP addresses that other machines might reach, best first."""
+        return []
+
+    def is_near(self, host: str) -> bool:
+        """Return whether `host` is on this machine or in one of its own subnets."""
+        return True
+
+
+def local_address(stream: HalfCloseableStream) -> Address:
+    """Return the address of this end of `stream`, or ("", 0) if it has none."""
+    try:
+        return _address(stream.socket.getsockname())  # type: ignore[attr-defined]
+    except (AttributeError, OSError):
+        return "", 0
+
 
 class RealDatagramSocket:
     """A UDP socket."""
@@ -97,8 +127,11 @@ class RealDatagramSocket:
         self._received: deque[tuple[bytes, tuple[object, ...]]] = deque()
 
     async def send_to(self, data: bytes, address: Address) -> None:
+        host, port = address
+        if self._socket.family == socket.AF_INET6 and host.replace(".", "").isdigit():
+            host = IPV4_IN_IPV6 + host
         try:
-            await self._socket.sendto(data, address)
+            await self._socket.sendto(data, (host, port))
         except (OSError, ValueError, OverflowError, UnicodeError) as error:
             if isinstance(error, OSError) and error.errno == errno.EBADF:
                 raise trio.ClosedResourceError from None
@@ -174,19 +207,43 @@ class RealNetwork(Network):
     async def open_stream(self, address: Address) -> trio.SocketStream:
         return await trio.open_tcp_stream(*address)  # trio sets TCP_NODELAY itself.
 
+    async def open_stream_from(self, port: int, address: Address) -> trio.SocketStream:
+        family, *_, name = (await socket.getaddrinfo(*address, type=socket.SOCK_STREAM))[0]
+        sock = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            for option in (socket.SO_REUSEADDR, socket.SO_REUSEPORT):
+                sock.setsockopt(socket.SOL_SOCKET, option, 1)
+            await sock.bind(("::" if family == socket.AF_INET6 else "0.0.0.0", port))
+            await sock.connect(name)
+            return trio.SocketStream(sock)
+        except BaseException:
+            sock.close()
+            raise
+
+    def own_hosts(self) -> list[str]:
+        return interfaces.own_hosts()
+
+    def is_near(self, host: str) -> bool:
+        return interfaces.is_near(host)
+
 
 def _address(name: tuple[object, ...]) -> Address:
-    return str(name[0]), int(str(name[1]))
+    host = str(name[0])
+    return host.removeprefix(IPV4_IN_IPV6) if "." in host else host, int(str(name[1]))
 
 
 async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketType:
     """Return a bound socket of type `kind`. For port 0, pick a port also free for `other_kind`."""
     host, port = address
+    if host == "::" and not _has_ipv6():
+        host = "0.0.0.0"
     found = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
     family, name = found[0][0], found[0][4]
     for _ in range(PORT_TRIES_MAX):
         sock = socket.socket(family, kind)
         try:
+            if host == "::":
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
             if kind == socket.SOCK_STREAM:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             await sock.bind(name)
@@ -197,6 +254,15 @@ async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketTy
             raise
         sock.close()
     raise OSError(errno.EADDRINUSE, f"no port of {host} is free for both TCP and UDP")
+
+
+def _has_ipv6() -> bool:
+    try:
+        with stdlib_socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+            probe.bind(("::", 0))
+    except OSError:
+        return False
+    return True
 
 
 def _is_free(family: int, kind: int, name: tuple[object, ...]) -> bool:

@@ -37,6 +37,7 @@ from dht.kademlia.rpc import Rpc, Unanswered
 from dht.kademlia.saved import SavedContacts
 from dht.kademlia.storage import Storage
 from dht.kademlia.tuning import Tuning
+from dht.kademlia.tunnel import TUNNEL, Tunnel, Tunnelled
 from dht.kademlia.upkeep import REPLICAS, Upkeep, places
 from dht.network import Address, Network
 from dht.supervision import Overseer
@@ -85,7 +86,7 @@ class Node:
 
     `clock` returns the Unix time in seconds. `info` returns a description of this peer (at most 1
     KiB), which other peers request with `ask_info`. `state_path` is the file in which contacts are
-    saved across restarts.
+    saved across restarts. `tunnel` carries datagrams to peers that UDP doesn't reach.
     """
 
     def __init__(
@@ -100,7 +101,9 @@ class Node:
         state_path: Path | None = None,
         info: Callable[[], bytes] = bytes,
         tuning: Tuning | None = None,
+        tunnel: Tunnel | None = None,
     ) -> None:
+        self._tunnel = tunnel or Tunnel()
         self.membership = membership
         self.ready = trio.Event()
         self.known: list[Address] = []
@@ -146,6 +149,7 @@ class Node:
             self.address: Address = socket.address
             protocol = self._protocol_at(socket.address)
             protocol.attach(Rpc(self.membership, socket, self._rng, protocol.handle))
+            protocol.rpc.tunnel = self._tunnel
             self.known = [*bootstrap, *(contact.address for contact in self._saved.load())]
             upkeep = Upkeep(protocol, self._tuning, self.known, self.ready)
             self._running = protocol
@@ -205,6 +209,25 @@ class Node:
     def versions_seen(self) -> Counter[int]:
         """The number of received datagrams per protocol version, excluding our own version."""
         return self._protocol.rpc.versions_seen
+
+    # ---- the tunnel ----
+
+    def receive_tunnelled(self, datagram: bytes, origin: Tunnelled) -> bytes | None:
+        """Handle a datagram from the tunnel, and return the datagram to send back, if any."""
+        if self._running is None:
+            return None
+        return self._running.rpc.receive(datagram, TUNNEL, origin)
+
+    def is_tunnelled(self, peer: PeerId) -> bool:
+        """Return whether the last answer from `peer` came through the tunnel, and not by UDP."""
+        return self._running is not None and self._running.rpc.is_tunnelled(peer)
+
+    def meet(self, key: bytes, address: Address) -> None:
+        """Ping a member that the tunnel has just begun to reach, unless it is a contact already."""
+        contact, protocol = Contact(key, address), self._running
+        if protocol is not None and protocol.router.get(contact) is None:
+            protocol.meet(contact, is_fresh=True)
+            protocol.attention.set()
 
     # ---- finding peers ----
 

@@ -76,6 +76,10 @@ class PeerState:
     token. This proves that we can receive datagrams at our source address.
     """
     token_address: Address | None = None
+    tunnel_token: bytes = NO_TOKEN
+    """The token for requests that go through the tunnel (see `dht.kademlia.tunnel`)."""
+    tunnelled: bool = False
+    """True if the peer's last answer came through the tunnel."""
     beyond_usual_s: float = 0.0
     """A moving average of this peer's round-trip time minus `PeerStates.usual_rtt_s`, the average
     over all peers.

@@ -82,9 +82,7 @@ class Introductions:
         try:
             if not self.rpc.has_token(contact):
                 # Confirm the address with a small datagram before sending certificates to it.
-                found = await self.rpc.probe(contact.address)
-                if found.id != contact.id:
-                    raise Unanswered("a different peer answered at the contact's address")
+                await self.rpc.confirm(contact)
             await self.push(contact, self._membership.chain)
             await self.pull(contact, contact.key)
         except Unanswered:

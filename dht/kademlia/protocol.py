@@ -216,10 +216,13 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         if len(self._gone_s) > GONE_MAX:
             self.left.discard(self._gone_s.popitem(last=False)[0])
 
-    def _meet(self, contact: Contact) -> None:
-        """Schedule a ping for a contact reported by another peer, if the routing table has room."""
+    def meet(self, contact: Contact, *, is_fresh: bool = False) -> None:
+        """Schedule a ping for a contact reported by another peer, if the routing table has room.
+
+        `is_fresh` says that the contact has just connected, so an earlier failure doesn't count.
+        """
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
-        gone_s = self._gone_s.get(contact.id, float("-inf"))
+        gone_s = float("-inf") if is_fresh else self._gone_s.get(contact.id, float("-inf"))
         if (len(bucket) < self.router.ksize or bucket.has_in_range(self.source_node)) and (
             len(self.named) < NAMED_MAX and trio.current_time() > gone_s + GONE_S
         ):
@@ -447,7 +450,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         for named in (Contact(key, (host, port)) for key, host, port in infos):
             held = self.router.get(named)
             if held is None and named.id != self.source_node.id:
-                self._meet(named)
+                self.meet(named)
             if named.id != self.source_node.id:
                 contacts.append(held or named)
         return contacts

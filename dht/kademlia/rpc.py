@@ -10,6 +10,8 @@ peers' requests to the handler in `dht.kademlia.protocol`.
   sender must therefore prove its address by echoing an address token that was sent there (see
   `dht.core.tokens`). Until then, an answer is never larger than the request.
 - A request is sent up to three times with the same message id. A cancelled request leaves no state.
+- A request that gets no answer by UDP is repeated through the tunnel as well (see
+  `dht.kademlia.tunnel`). An answer goes back the way that its request came.
 - Timeouts follow the measured round-trip times, including those of late answers, so overload does
   not cause ever more retransmissions.
 - The number of outgoing requests is bounded. Incoming requests can't pile up either, because the
@@ -41,11 +43,12 @@ from dht.core.datagram import (
     seal,
 )
 from dht.core.datagram import parse as parse_datagram
-from dht.core.identity import BadSignature, peer_id
+from dht.core.identity import BadSignature, PeerId, peer_id
 from dht.core.membership import Membership
 from dht.core.tokens import Tokens
 from dht.kademlia.contact import Contact, PeerStates
 from dht.kademlia.throttle import Throttle
+from dht.kademlia.tunnel import TUNNEL, Tunnel, Tunnelled
 from dht.network import Address, DatagramSocket
 from dht.supervision import log_fault
 
@@ -97,6 +100,7 @@ class _Pending:
     key: bytes | None
     answered: trio.Event = field(default_factory=trio.Event)
     answer: tuple[Contact, Packet] | None = None
+    tunnelled: bool = False  # True if the answer came through the tunnel.
     sent_s: float = 0.0  # The time of the first transmission since the last answer.
     sendings: int = 0  # The number of transmissions since the last answer.
 
@@ -127,6 +131,7 @@ class Rpc:
         """A cheap test of whether a key belongs to a member. It is used only to select a rate
         limit.
         """
+        self.tunnel = Tunnel()
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()
         self.versions_seen: Counter[int] = Counter()
@@ -140,26 +145,32 @@ class Rpc:
         """Receive until cancelled."""
         while True:
             data, address = await self._socket.receive_from()
-            self.counters["received"] += 1
-            try:
-                answer = self._receive(data, address)
-            except Dropped as dropped:
-                self.counters[dropped.why] += 1
-                continue
-            # A bug in handling one datagram must not disconnect this peer from the grid.
-            except Exception as error:
-                self.counters["failed"] += 1
-                log_fault(f"a datagram from {address[0]}", error)
-                continue
-            if answer is not None:
+            if (answer := self.receive(data, address)) is not None:
                 await self._send(answer, address)
+
+    def receive(
+        self, data: bytes, address: Address, tunnelled: Tunnelled | None = None
+    ) -> bytes | None:
+        """Handle one datagram, and return the datagram to send back, if any.
+
+        A datagram from the tunnel has the address `TUNNEL`, and `tunnelled` describes its origin.
+        """
+        self.counters["received"] += 1
+        try:
+            return self._receive(data, address, tunnelled)
+        except Dropped as dropped:
+            self.counters[dropped.why] += 1
+        # A bug in handling one datagram must not disconnect this peer from the grid.
+        except Exception as error:
+            self.counters["failed"] += 1
+            log_fault(f"a datagram from {address[0]}", error)
+        return None
 
     async def _send(self, datagram: bytes, address: Address) -> None:
         self.counters["sent"] += 1
         await self._socket.send_to(datagram, address)
 
-    def _receive(self, data: bytes, address: Address) -> bytes | None:
-        """Handle one datagram and return the datagram to send back, if any. Raises `Dropped`."""
+    def _receive(self, data: bytes, address: Address, tunnelled: Tunnelled | None) -> bytes | None:
         try:
             envelope = parse_datagram(data)
             kind = Kind(envelope.packet.kind)
@@ -173,18 +184,23 @@ class Rpc:
             raise Dropped("own")
         if envelope.packet.to != (ANYBODY if kind is Kind.PROBE else me.id):
             raise Dropped("misdirected")
+        if tunnelled is not None and tunnelled.sender != peer_id(envelope.key):
+            raise Dropped("wrong_key")
         if kind >= Kind.ANSWER:
             self._receive_answer(envelope, address)
             return None
         token, now_s = envelope.packet.token, trio.current_time()
         has_token = token != NO_TOKEN and self._tokens.check(token, envelope.key, address, now_s)
-        if not self._is_within_share(envelope.key, address, has_token, now_s):
+        # In the tunnel, each member that hands us datagrams has its own allowance for strangers.
+        source = address if tunnelled is None else (tunnelled.carrier.hex(), 0)
+        if not self._is_within_share(envelope.key, source, has_token, now_s):
             raise Dropped("throttled")
         try:
             check_signature(self._membership.grid, envelope)
         except BadSignature:
             raise Dropped("bad_signature") from None
-        answer = self._answer(kind, envelope, address, has_token)
+        at = address if tunnelled is None else self._address_of(tunnelled)
+        answer = self._answer(kind, envelope, at, has_token)
         if answer is None:
             return None
         datagram = self._seal(
@@ -194,10 +210,20 @@ class Rpc:
             raise Dropped("short_request")
         return datagram
 
+    def _address_of(self, tunnelled: Tunnelled) -> Address:
+        """Return the address to record for the sender of a tunnelled request. An address that
+        answers by UDP is better than the transport's guess.
+        """
+        state = self.states.peek(tunnelled.sender)
+        if state is None or state.tunnelled or state.heard_at is None:
+            return tunnelled.address
+        return state.heard_at
+
     def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
         if self.is_known(key):
             state = self.states.peek(peer_id(key))
-            is_there = state is not None and state.heard_at == address
+            is_tunnelled = address[1] == TUNNEL[1]
+            is_there = has_token if is_tunnelled else state and state.heard_at == address
             if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(
                 key, has_token, now_s
             ):
@@ -246,7 +272,7 @@ class Rpc:
             # indefinitely.
             self._given_up.pop(id_, None)
             raise Dropped("bad_signature") from None
-        pending.answer = (sender, envelope.packet)
+        pending.answer, pending.tunnelled = (sender, envelope.packet), address == TUNNEL
         pending.answered.set()
         if is_late:
             del self._given_up[id_]
@@ -256,10 +282,12 @@ class Rpc:
     def _seal(
         self, kind: Kind, id_: bytes, to: Contact | None, body: bytes, address: Address
     ) -> bytes:
-        if to is None:
+        if to is None or kind is Kind.PROBE:
             receiver, token = ANYBODY, NO_TOKEN
         elif kind >= Kind.ANSWER:
             receiver, token = to.id, self._tokens.give(to.key, address, trio.current_time())
+        elif address == TUNNEL:
+            receiver, token = to.id, self.states.of(to.id).tunnel_token
         else:
             state = self.states.of(to.id)
             receiver, token = to.id, state.token if state.token_address == address else NO_TOKEN
@@ -269,7 +297,12 @@ class Rpc:
     def has_token(self, contact: Contact) -> bool:
         """Return whether the contact has given this peer an address token, even an expired one."""
         state = self.states.peek(contact.id)
-        return state is not None and state.token_address == contact.address
+        return state is not None and (state.tunnelled or state.token_address == contact.address)
+
+    def is_tunnelled(self, peer: PeerId) -> bool:
+        """Return whether the last answer from `peer` came through the tunnel."""
+        state = self.states.peek(peer)
+        return state is not None and state.tunnelled
 
     async def probe(self, address: Address) -> Contact:
         """Return the peer at `address`, without checking its membership. Raises `Unanswered`.
@@ -281,6 +314,10 @@ class Rpc:
         self._keep_token(contact, packet)
         return contact
 
+    async def confirm(self, contact: Contact) -> None:
+        """Check with one small datagram that `contact` is there. Raises `Unanswered`."""
+        await self._exchange(contact, contact.address, Kind.PROBE, b"")
+
     async def ask(self, contact: Contact, kind: Kind, body: bytes) -> Packet:
         """Send a request and return the answer. Raises `Unanswered`.
 
@@ -291,14 +328,18 @@ class Rpc:
 
     async def tell(self, contact: Contact, kind: Kind, body: bytes = b"") -> None:
         """Send a datagram once, without waiting for an answer."""
-        await self._send(
-            self._seal(kind, self._rng.randbytes(ID_LENGTH), contact, body, contact.address),
-            contact.address,
-        )
+        id_ = self._rng.randbytes(ID_LENGTH)
+        if self.is_tunnelled(contact.id):
+            self.tunnel.send(contact.id, self._seal(kind, id_, contact, body, TUNNEL), 0)
+        await self._send(self._seal(kind, id_, contact, body, contact.address), contact.address)
 
-    def _keep_token(self, contact: Contact, packet: Packet) -> None:
+    def _keep_token(self, contact: Contact, packet: Packet, tunnelled: bool = False) -> None:
         state = self.states.of(contact.id)
-        state.token, state.token_address = packet.token, contact.address
+        state.tunnelled = tunnelled
+        if tunnelled:
+            state.tunnel_token = packet.token
+        else:
+            state.token, state.token_address = packet.token, contact.address
 
     async def _exchange(
         self, contact: Contact | None, address: Address, kind: Kind, body: bytes
@@ -320,28 +361,37 @@ class Rpc:
         kind: Kind,
         body: bytes,
     ) -> tuple[Contact, Packet]:
-        retries = 0
+        retries = timeouts = 0
+        by_udp, by_tunnel = True, contact is not None and self.is_tunnelled(contact.id)
         waits_s = list(self.waits_s(contact))
         while waits_s:
             pending.sendings += 1
             if pending.sendings == 1:
                 pending.sent_s = trio.current_time()
-            await self._send(self._seal(kind, id_, contact, body, address), address)
+            if by_udp:
+                await self._send(self._seal(kind, id_, contact, body, address), address)
+            if by_tunnel and contact is not None:
+                self.tunnel.send(contact.id, self._seal(kind, id_, contact, body, TUNNEL), timeouts)
             await _answer_within(pending, waits_s[0])
             if pending.answer is None:
                 waits_s.pop(0)
+                timeouts, by_udp, by_tunnel = timeouts + 1, True, True
                 continue
             sender, packet = pending.answer
             if contact is not None:
-                self._keep_token(contact, packet)
+                self._keep_token(contact, packet, pending.tunnelled)
                 self._sample(contact, pending)
-            if packet.kind != Kind.RETRY or contact is None:
+            if packet.kind != Kind.RETRY or kind is Kind.PROBE:
                 return sender, packet
             retries += 1
             if retries > RETRIES_MAX:
                 break
+            # The new token is valid only on the way that it came.
+            by_udp, by_tunnel = not pending.tunnelled, pending.tunnelled
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
         self._give_up(id_, pending)
+        if contact is not None:
+            self.tunnel.open(contact.id, address)
         raise Unanswered(f"no answer from {format_address(address)}")
 
     def _give_up(self, id_: bytes, pending: _Pending) -> None:

@@ -9,7 +9,8 @@ belongs on the `REPLICAS` peers whose ids are nearest to its key.
 - The peers that store a key's records are its holders. To avoid duplicate traffic, only the two
   holders nearest to the key copy the records. They send the records once to each new holder, and
   again to all holders every `Tuning.reoffer_s`.
-- A node without contacts keeps trying all addresses that it knows, with growing pauses.
+- A node without contacts keeps trying all addresses that it knows, with growing pauses. An address
+  that doesn't answer by UDP is tried through the tunnel (see `dht.kademlia.tunnel`).
 """
 
 from __future__ import annotations
@@ -221,7 +222,7 @@ class Upkeep:
     async def _try(self, address: Address, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
             try:
-                contact = await self._protocol.rpc.probe(address)
+                contact = await self._contact_at(address)
                 await self._protocol.call_ping(contact)
             except Unanswered:
                 return
@@ -229,6 +230,16 @@ class Upkeep:
         await self._ask_subtrees(contact)
         self._found_somebody.set()
         self.ready.set()
+
+    async def _contact_at(self, address: Address) -> Contact:
+        """Return the peer at `address`. Raises `Unanswered`."""
+        rpc = self._protocol.rpc
+        try:
+            return await rpc.probe(address)
+        except Unanswered:
+            if (key := await rpc.tunnel.greet(address)) is None:
+                raise
+            return Contact(key, address)
 
     async def look_around(self) -> None:
         """Look up this peer's own id, so that the peer and its neighbours learn of each other."""

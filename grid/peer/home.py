@@ -119,6 +119,10 @@ class JoinOptions:
     no_work: bool | None = None
     discovery: bool | None = None
     """True if the peer searches the local network for other members."""
+    relay: bool | None = None
+    """False if the peer forwards no traffic between other members."""
+    relay_bytes_per_s: int | None = None
+    """The limit on the traffic that the peer forwards between other members, or 0 for none."""
     allow_network: bool | None = None
     """True if the peer runs jobs that ask for network access."""
     trust: tuple[str, ...] = ()
@@ -148,6 +152,8 @@ SAVED = (
     "allow_network",
     "shares",
     "keep_s",
+    "relay",
+    "relay_bytes_per_s",
 )
 """The options that a home remembers, so that a plain `grid join` starts the same peer again."""
 
@@ -335,7 +341,7 @@ class Home:
         if save and known != saved:
             write_file(self.settings, json.dumps(known, default=list).encode())
         known["tags"] = tuple(known.get("tags", ()))
-        known.setdefault("listen", f"0.0.0.0:{DEFAULT_PORT}")
+        known.setdefault("listen", f"[::]:{DEFAULT_PORT}")
         known.setdefault("slots", min(capacity.cpus(), known.get("cores") or capacity.cpus()))
         known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
         known.setdefault("no_work", False)

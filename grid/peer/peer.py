@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import random
 import secrets
 import shutil
@@ -66,6 +67,9 @@ from grid.peer.members.presence import Presence
 from grid.peer.members.profile import Profile, count_slots
 from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
+from grid.peer.network import locations
+from grid.peer.network.relays import Relays
+from grid.peer.network.tunnel import MeshTunnel
 from grid.peer.policy.access import Access
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
@@ -291,8 +295,7 @@ class Peer:
         listen = parse_address(options.listen or "")
 
         async def locate(peer: PeerId) -> list[Address]:
-            contact = await node.locate(peer)
-            return [contact.address] if contact is not None else []
+            return await locations.locate(node, self.mesh, peer)
 
         self.mesh = Mesh(
             membership=membership,
@@ -303,7 +306,10 @@ class Peer:
             clock=machine.wall_s,
             rng=self._rng,
             entropy=machine.entropy,
+            relay_bytes_per_s=options.relay_bytes_per_s or math.inf,
         )
+        self._profile.hosts = self._network.own_hosts
+        self._profile.seen_hosts = self.mesh.paths.seen_hosts
         try:
             address = self._profile.listening = await nursery.start(
                 self.mesh.run, await self._same_port(listen)
@@ -317,7 +323,10 @@ class Peer:
                 clock=machine.wall_s,
                 state_path=self._home.contacts,
                 info=self._profile.info,
+                tunnel=MeshTunnel(self.mesh),
             )
+            self.mesh.on_route = node.meet
+            self.mesh.paths.datagrams.receive = node.receive_tunnelled
             invites.register(node)
             await nursery.start(functools.partial(node.run, bootstrap=bootstrap))
             if listen[1] == 0:
@@ -594,8 +603,10 @@ class Peer:
         router.ready.set()
         members.start()
         overseer.start_soon(_end_restart, store, AsideBlobs(home.path, store))
-        for run in (helper.run, gossip.run, presence.run, self._maintain):
+        relays = Relays(self._network, mesh, node)
+        for run in (helper.run, gossip.run, presence.run, relays.run, self._maintain):
             overseer.keep(run)
+        overseer.keep(locations.publish, node, mesh, relays)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(
                 Discovery(

@@ -31,11 +31,17 @@ FORMAT_1: Final = "format-1"
 See `JobSpec.from_earlier_layout`.
 """
 
+PATHS: Final = "paths"
+"""The peer can be reached through a relay, and takes DHT datagrams over its connections. See
+`grid.transport.paths`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",
     FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
+    PATHS: "be reached through a relay, or act as one",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -7,6 +7,7 @@ addresses by their ids.
   handshake carries. `channel.py` uses both to encrypt one connection.
 - `link.py` multiplexes messages and requests over a connection, as the frames of `frames.py`.
 - `dialling.py` opens connections. `reception.py` accepts them, at the rate that `pacing.py` allows.
+- `paths/` reaches peers that can't be dialled, through relays and through NATs.
 - `remote.py` holds each remote peer's connection state, and `twins.py` detects cloned machines.
 - `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.

@@ -24,17 +24,19 @@ refuses the connection.
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import hmac
 import math
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 from trio.abc import HalfCloseableStream
 
+from dht.address import Address, format_address
 from dht.core.identity import Identity, PeerId
 from grid.protocol import codec
 from grid.transport.errors import (
@@ -76,6 +78,42 @@ _LENGTH: Final = struct.Struct(">I")
 _LOST: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
+class Way(enum.Enum):
+    """The ways in which a connection can come about."""
+
+    DIALLED = "dialled"  # This side connected to the other side's port.
+    ACCEPTED = "accepted"  # The other side connected to this side's port.
+    PUNCHED = "punched"  # Both sides connected at once, through their NATs or firewalls.
+    RELAYED = "relayed"  # A third member forwards the bytes.
+
+
+class Path(NamedTuple):
+    """The route of one connection.
+
+    `address` is the far end of the TCP connection, and `local_host` is this machine's address on
+    it. On a relayed path, the far end is the relay, whose id is `relay`.
+    """
+
+    way: Way
+    address: Address
+    local_host: str = ""
+    relay: PeerId | None = None
+
+    @property
+    def repeatable(self) -> bool:
+        """True if one side can open more connections to the other by simply dialling it."""
+        return self.way in (Way.DIALLED, Way.ACCEPTED)
+
+    @property
+    def seen(self) -> str:
+        """The value of `Hello.seen` to send on this path."""
+        return format_address(self.address) if self.relay is None and self.address[1] else ""
+
+
+UNKNOWN_PATH: Final = Path(Way.ACCEPTED, ("", 0))
+"""The path of a stream that has no addresses, such as a pipe in a test."""
+
+
 class _Input:
     """A buffered reader, which lets one system call deliver many small records."""
 
@@ -99,6 +137,12 @@ class _Input:
         self._at += size
         return memoryview(self._data)[self._at - size : self._at]
 
+    def buffered(self, most: int) -> bytes:
+        """Remove and return up to `most` bytes that were read ahead from the stream."""
+        data = self._data[self._at : self._at + most]
+        self._at += len(data)
+        return data
+
     async def _some(self, most: int, patience_s: float) -> bytes:
         try:
             with trio.fail_after(patience_s):
@@ -112,6 +156,30 @@ class _Input:
         if not data:
             raise ChannelClosed("the other end closed the connection")
         return bytes(data)
+
+
+class _Unwrapped(HalfCloseableStream):
+    """The stream under a channel, starting with the bytes that the channel had read ahead."""
+
+    def __init__(self, stream: HalfCloseableStream, source: _Input) -> None:
+        self._stream = stream
+        self._input = source
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+        most = max_bytes or RECEIVE_BYTES
+        return self._input.buffered(most) or await self._stream.receive_some(most)
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        await self._stream.send_all(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        await self._stream.wait_send_all_might_not_block()
+
+    async def send_eof(self) -> None:
+        await self._stream.send_eof()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
 
 
 class SecureChannel:
@@ -128,7 +196,9 @@ class SecureChannel:
         hello: Hello,
         *,
         initiator: bool,
+        path: Path = UNKNOWN_PATH,
     ) -> None:
+        self.path = path
         self._stream = stream
         self._input = source
         self._sealer, self._opener = states
@@ -182,6 +252,14 @@ class SecureChannel:
             self._opener.rekey()
         return record
 
+    def unwrap(self) -> HalfCloseableStream:
+        """Stop using this channel, and return the plain stream under it.
+
+        Both sides must unwrap after the same record. A relay's connections are unwrapped, because
+        the two members that it connects run their own handshake and encryption through them.
+        """
+        return _Unwrapped(self._stream, self._input)
+
     async def aclose(self) -> None:
         """Close the connection immediately, without blocking."""
         await trio.aclose_forcefully(self._stream)
@@ -196,6 +274,8 @@ async def initiate(
     invite: Identity | None = None,
     authenticated: Callable[[Hello], None] = lambda hello: None,
     verdict_s: float = HANDSHAKE_S,
+    path: Path = UNKNOWN_PATH,
+    ticket: bytes = b"",
 ) -> tuple[SecureChannel, Verdict]:
     """Run the handshake as the side that connects. Return the channel and the responder's verdict.
 
@@ -233,9 +313,10 @@ async def initiate(
             if hello.signature == credentials.signature:
                 raise WrongPeer("that address is this peer's own")
             authenticated(hello)
-            await stream.send_all(_framed(noise.write_message(credentials.hello(purpose, invite))))
+            own = credentials.hello(purpose, invite, path.seen, ticket)
+            await stream.send_all(_framed(noise.write_message(own)))
         with _deadline(verdict_s):
-            channel = SecureChannel(stream, source, noise.split(), hello, initiator=True)
+            channel = SecureChannel(stream, source, noise.split(), hello, initiator=True, path=path)
             verdict = codec.decode(await channel.receive(), Verdict)
             if verdict.code != Code.OK:
                 if verdict.statements:
@@ -248,6 +329,7 @@ async def respond(
     stream: HalfCloseableStream,
     credentials: Credentials,
     turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    path: Path = UNKNOWN_PATH,
 ) -> SecureChannel:
     """Run the handshake as the side that accepts. Raises HandshakeError after closing the stream.
 
@@ -268,7 +350,7 @@ async def respond(
             await turn()
             noise = _noise(credentials, initiator=False)
             noise.read_message(first[TAG_BYTES:])
-            answer = noise.write_message(credentials.hello(""))
+            answer = noise.write_message(credentials.hello("", seen=path.seen))
             if len(answer) > len(first):
                 await stream.send_all(_preamble() + _framed(_SHORT.pack(len(answer))))
                 await source.exactly(len(answer))
@@ -277,7 +359,7 @@ async def respond(
                 await stream.send_all(_preamble() + _framed(answer))
             payload = noise.read_message(await _read_framed(source))
             hello = credentials.read(payload, noise.remote_static)
-            return SecureChannel(stream, source, noise.split(), hello, initiator=False)
+            return SecureChannel(stream, source, noise.split(), hello, initiator=False, path=path)
 
 
 def _noise(credentials: Credentials, *, initiator: bool) -> HandshakeState:

@@ -1,8 +1,15 @@
 """Opens encrypted connections to other peers for `grid.transport.mesh`.
 
 A peer is identified by its id and can have several addresses, which change over time. `AddressBook`
-remembers the recent ones. `Dialler` tries them in turn, each with a timeout, and then looks the
-peer up in the DHT.
+remembers the recent ones. Most of them lead nowhere from here: they may be private to another
+network, or behind a firewall that drops packets without a word. `Dialler` therefore races them with
+staggered starts, as "Happy Eyeballs" (RFC 8305) does. Relays join the race a little later, and so
+do the addresses that a lookup in the DHT finds.
+
+The race is won by the first attempt in which the right peer proves its identity, and not by the
+first TCP connection. An address such as 192.168.1.7 may well answer and belong to another machine.
+The other attempts are cancelled before this side identifies itself on them, so the peer never sees
+two connections from one race.
 """
 
 from __future__ import annotations
@@ -10,34 +17,74 @@ from __future__ import annotations
 import logging
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import Protocol
 
 import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import UNSPECIFIED, format_address, parse_address
 from dht.core.identity import PeerId
-from dht.network import Address, Network
-from grid.transport.channel import SecureChannel, initiate
-from grid.transport.errors import HandshakeError, PeerUnreachable, Refused, VersionMismatch
+from dht.network import Address, Network, local_address
+from grid.transport.channel import Path, SecureChannel, Way, initiate
+from grid.transport.errors import (
+    HandshakeError,
+    PeerUnreachable,
+    Refused,
+    TransportError,
+    VersionMismatch,
+)
 from grid.transport.hello import Credentials, Hello
 from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
 
 log = logging.getLogger(__name__)
 
-ADDRESSES_PER_PEER_MAX = 4
-"""The maximum number of addresses remembered for one peer. Each dead address can delay a dial by
-`CONNECT_S`.
+ADDRESSES_OFFERED_MAX = 8
+"""The maximum number of addresses that are taken from one hello."""
+ADDRESSES_PER_PEER_MAX = 12
+"""The maximum number of addresses remembered for one peer."""
+ATTEMPTS_MAX = 32
+"""The maximum number of addresses and relays that one dial tries."""
+STAGGER_S = 0.1
+"""The pause between the starts of two attempts, unless the first fails sooner. RFC 8305 recommends
+no less than this.
 """
+RELAY_AFTER_S = 0.5
+"""The head start of direct attempts over a relay, and of each relay over the next."""
+RELAY_AFTER_BUSY_S = 2.0
+"""The head start of a direct attempt whose TCP connection is open. Its peer is probably just busy,
+and a second handshake through a relay would add to the load.
+"""
+LOCATE_AFTER_S = 1.0
+"""The head start of the known addresses over a lookup in the DHT."""
 LOCATE_S = 5.0
 """The timeout for looking up a peer's address in the DHT."""
 
 Locate = Callable[[PeerId], Awaitable[Sequence[Address]]]
+Connect = Callable[[], Awaitable[tuple[HalfCloseableStream, Path]]]
 
 
-async def open_stream(network: Network, address: Address) -> HalfCloseableStream:
-    """Open a TCP connection within `CONNECT_S`. Raises OSError, even for a malformed address."""
+class Relays(Protocol):
+    """The relays that a dial may use (see `grid.transport.paths`)."""
+
+    def relays_to(self, peer: PeerId) -> list[PeerId]:
+        """Return the members that offer to relay to `peer`, best first."""
+
+    async def open_through(self, relay: PeerId, peer: PeerId) -> tuple[HalfCloseableStream, Path]:
+        """Return a stream to `peer` through `relay`. Raises OSError or TransportError."""
+
+
+async def open_stream(
+    network: Network, address: Address, source_port: int | None = None
+) -> HalfCloseableStream:
+    """Open a TCP connection within `CONNECT_S`. Raises OSError, even for a malformed address.
+
+    `source_port` is passed to `Network.open_stream_from`.
+    """
     try:
         with trio.fail_after(CONNECT_S):
+            if source_port is not None:
+                return await network.open_stream_from(source_port, address)
             return await network.open_stream(address)
     except trio.TooSlowError:
         raise TimeoutError(f"no answer within {CONNECT_S:g} s") from None
@@ -80,22 +127,90 @@ class AddressBook:
             for peer in spare[: max(0, len(spare) - ADDRESSES_KNOWN_MAX)]:
                 del self._known[peer]
 
-    def learn_from(self, hello: Hello, remote: Address, *, dialled: bool) -> None:
-        """Remember the addresses that a handshake with the peer at `remote` has revealed.
+    def learn_from(self, channel: SecureChannel) -> None:
+        """Remember the address at which `channel` shows its peer to be, and all that it offers."""
+        hello = channel.hello
+        offered = map(parse_address, (hello.address, *hello.addresses[:ADDRESSES_OFFERED_MAX]))
+        found = [likely_address(channel), *offered]
+        self.learn(hello.id, [each for each in found if each and each[0] not in UNSPECIFIED])
 
-        These addresses are:
 
-        - `remote` itself, if we dialled it.
-        - The address that the peer advertises in `hello`.
-        - The host of `remote`, combined with the advertised port.
-        """
-        found = [remote] if dialled else []
-        named = parse_address(hello.address)
-        if named is not None:
-            if named[0] not in UNSPECIFIED:
-                found.append(named)
-            found.append((remote[0], named[1]))
-        self.learn(hello.id, found)
+def likely_address(channel: SecureChannel) -> Address | None:
+    """Return the best guess of the address at which the peer of `channel` listens.
+
+    If the peer connected to us, the guess is the host that we see, with the port that it names.
+    """
+    path, named = channel.path, parse_address(channel.hello.address)
+    if path.way is Way.DIALLED:
+        return path.address
+    if named is None or path.way is Way.RELAYED:
+        return named
+    return path.address[0], named[1]
+
+
+class _Race:
+    """Concurrent attempts to connect to one peer, of which at most one completes its handshake."""
+
+    def __init__(self, nursery: trio.Nursery, authenticated: Callable[[Hello], None]) -> None:
+        self.channel: SecureChannel | None = None
+        self.errors: dict[str, Exception] = {}
+        """The failure of each attempt, by a label for users."""
+        self.decided = False
+        """True once the peer has proven its identity in one attempt."""
+        self.handshakes = 0
+        """The number of attempts that have a stream, and are running the handshake on it."""
+        self.running: list[trio.CancelScope] = []
+        self._nursery = nursery
+        self._authenticated = authenticated
+        self._ended = trio.Event()
+
+    def start(self, work: Callable[[trio.CancelScope], Awaitable[None]]) -> None:
+        """Run `work` in a scope that is cancelled if another attempt wins."""
+        scope = trio.CancelScope()
+        self.running.append(scope)
+        self._nursery.start_soon(self._run, work, scope)
+
+    async def _run(
+        self, work: Callable[[trio.CancelScope], Awaitable[None]], scope: trio.CancelScope
+    ) -> None:
+        with scope:
+            await work(scope)
+        self.running.remove(scope)
+        self._ended.set()
+
+    async def attempt(
+        self,
+        label: str,
+        connect: Connect,
+        handshake: Callable[..., Awaitable[tuple[SecureChannel, object]]],
+        scope: trio.CancelScope,
+    ) -> None:
+        """Open a stream with `connect`, run `handshake` on it, and record the outcome."""
+
+        def win(hello: Hello) -> None:
+            if self.decided:
+                raise HandshakeError("another connection to the peer was faster")
+            self._authenticated(hello)
+            self.decided = True
+            for other in self.running:
+                if other is not scope:
+                    other.cancel()
+
+        try:
+            stream, path = await connect()
+            self.handshakes += 1
+            try:
+                self.channel, _ = await handshake(stream, path=path, authenticated=win)
+            finally:
+                self.handshakes -= 1
+        except (OSError, TransportError) as error:
+            self.errors[label] = error
+
+    async def pause(self) -> None:
+        """Wait for `STAGGER_S`, or until an attempt ends."""
+        with trio.move_on_after(STAGGER_S):
+            await self._ended.wait()
+        self._ended = trio.Event()
 
 
 class Dialler:
@@ -109,19 +224,31 @@ class Dialler:
         self._locate = locate
         self._book = book
 
+    async def connect(self, address: Address) -> tuple[HalfCloseableStream, Path]:
+        """Open a plain TCP connection. Raises OSError."""
+        stream = await open_stream(self._network, address)
+        return stream, Path(Way.DIALLED, address, local_address(stream)[0])
+
     async def open(
         self,
         address: Address,
         purpose: str,
         expected: PeerId | None = None,
         authenticated: Callable[[Hello], None] = lambda hello: None,
+        ticket: bytes = b"",
     ) -> SecureChannel:
         """Connect to one address and run the handshake. Raises OSError or HandshakeError."""
-        stream = await open_stream(self._network, address)
+        stream, path = await self.connect(address)
         channel, _ = await initiate(
-            stream, self._credentials, purpose, expected=expected, authenticated=authenticated
+            stream,
+            self._credentials,
+            purpose,
+            expected=expected,
+            authenticated=authenticated,
+            path=path,
+            ticket=ticket,
         )
-        self._book.learn_from(channel.hello, address, dialled=True)
+        self._book.learn_from(channel)
         return channel
 
     async def reach(
@@ -130,30 +257,62 @@ class Dialler:
         purpose: str,
         addresses: Iterable[Address] = (),
         authenticated: Callable[[Hello], None] = lambda hello: None,
+        *,
+        relays: Relays | None = None,
+        ticket: bytes = b"",
     ) -> SecureChannel:
-        """Connect to `peer`, trying `addresses`, then its remembered addresses, then a lookup.
+        """Connect to `peer` by racing `addresses`, its remembered addresses and `relays`.
 
-        Raises Refused if the peer declines, and PeerUnreachable if no address works.
+        A connection with a `ticket` makes no lookup, since the peer has just told us its addresses.
+        Raises Refused if the peer declines, and PeerUnreachable if no attempt works.
         """
-        tried: dict[Address, str] = {}
-        protocol = None
-        for located in (False, True):
-            for address in (
-                await self._located(peer) if located else [*addresses, *self._book.get(peer)]
-            ):
-                if address in tried:
-                    continue
-                try:
-                    return await self.open(address, purpose, peer, authenticated)
-                except Refused:
-                    raise
-                except (OSError, HandshakeError) as error:
-                    tried[address] = f"{format_address(address)}: {brief(error)}"
-                    protocol = error.theirs if isinstance(error, VersionMismatch) else protocol
-        # The full message is "peer ID can't be reached: REASONS".
-        raise PeerUnreachable(
-            peer, "; ".join(tried.values()) or "no address is known for it", protocol
+        handshake = partial(
+            initiate, credentials=self._credentials, purpose=purpose, expected=peer, ticket=ticket
         )
+        given = list(addresses)
+        # Another machine may have one of our own addresses, such as that of Docker's bridge.
+        tried: set[object] = {*map(parse_address, self._credentials.describe().addresses)}
+        began_s = relayed_s = trio.current_time()
+        may_look_up = not ticket
+
+        async def look_up(scope: trio.CancelScope) -> None:
+            given.extend(await self._located(peer))
+
+        def next_attempt() -> tuple[str, Connect] | None:
+            nonlocal relayed_s
+            for address in (*given, *self._book.get(peer)):
+                if address not in tried:
+                    tried.add(address)
+                    return format_address(address), partial(self.connect, address)
+            head_start_s = RELAY_AFTER_BUSY_S if race.handshakes else RELAY_AFTER_S
+            if relays and (not race.running or trio.current_time() >= relayed_s + head_start_s):
+                for relay in relays.relays_to(peer):
+                    if relay not in tried:
+                        tried.add(relay)
+                        relayed_s = trio.current_time()
+                        label = f"through {relay.hex()[:8]}"
+                        return label, partial(relays.open_through, relay, peer)
+            return None
+
+        async with trio.open_nursery() as nursery:
+            race = _Race(nursery, authenticated)
+            while not race.decided:
+                if len(race.errors) + len(race.running) < ATTEMPTS_MAX and (
+                    found := next_attempt()
+                ):
+                    race.start(partial(race.attempt, *found, handshake))
+                elif may_look_up and (
+                    not race.running or trio.current_time() >= began_s + LOCATE_AFTER_S
+                ):
+                    may_look_up = False
+                    race.start(look_up)
+                elif not race.running:
+                    break
+                await race.pause()
+        if race.channel is None:
+            raise _failure(peer, race.errors)
+        self._book.learn_from(race.channel)
+        return race.channel
 
     async def _located(self, peer: PeerId) -> list[Address]:
         try:
@@ -162,6 +321,18 @@ class Dialler:
         except Exception:
             log.exception("looking for the address of peer %s failed", peer.hex()[:10])
         return []
+
+
+def _failure(peer: PeerId, errors: dict[str, Exception]) -> TransportError:
+    """Return the exception for a race that nothing won."""
+    protocol = None
+    for error in errors.values():
+        if isinstance(error, Refused):
+            return error
+        if isinstance(error, VersionMismatch):
+            protocol = error.theirs
+    why = "; ".join(f"{label}: {brief(error)}" for label, error in errors.items())
+    return PeerUnreachable(peer, why or "no address is known for it", protocol)
 
 
 def brief(error: BaseException) -> str:

@@ -35,6 +35,13 @@ TWIN: Final = 9
 """A request that carries a warning: another process is using the same key as the receiver (see
 `grid.transport.twins`).
 """
+PATH_REQUEST: Final = 10
+PATH_NOTE: Final = 11
+"""A request and a one-way message about relays and direct paths (see
+`grid.transport.paths.messages`). They are sent only to peers that have the feature "paths".
+"""
+MOVE: Final = 12
+"""The sender's next batch of frames comes over another connection (see `Link.move`)."""
 
 FRAME_OVERHEAD_BYTES: Final = 64
 """The number of bytes that are added to each payload's size when the queue's size is computed.

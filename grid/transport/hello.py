@@ -37,8 +37,12 @@ BLOBS: Final = "blobs"
 JOIN: Final = "join"
 """The purpose of a connection on which a new machine exchanges its invite for a certificate."""
 KNOCK: Final = "knock"
-"""The purpose of a connection that only fetches a `Verdict`, so that a peer can learn that its
-membership was revoked.
+"""The purpose of a connection that ends after its `Verdict`. The caller learns who listens at the
+address, from which address it is seen itself, and whether its own membership was revoked.
+"""
+TICKET: Final = "ticket"
+"""The purpose of a connection that both sides have agreed on over another one (see
+`grid.transport.paths.tickets`).
 """
 
 
@@ -48,7 +52,7 @@ class Hello(codec.Struct, frozen=True):
     public: bytes  # The sender's permanent ed25519 public key.
     signature: bytes  # The permanent key's signature over the Noise static key.
     chain: Chain
-    purpose: str  # PEER, BLOBS, JOIN or KNOCK. It is empty in the responder's hello.
+    purpose: str  # One of the purposes above. It is empty in the responder's hello.
     address: str = ""  # The "host:port" at which the sender accepts connections, if known.
     name: str = ""
     version: str = ""  # The version of peergrid, for display.
@@ -64,6 +68,16 @@ class Hello(codec.Struct, frozen=True):
     started_s: float = 0.0  # The Unix time at which the sender's process started.
     features: tuple[str, ...] = ()
     """The optional protocol features that the sender supports (see `grid.protocol.features`)."""
+    addresses: tuple[str, ...] = ()
+    """Each "host:port" at which the sender may be reachable, best first."""
+    seen: str = ""
+    """The "host:port" of the receiver's end of this connection, as the sender sees it. Behind a
+    NAT, this is how a peer learns its public address. It is empty on a relayed connection.
+    """
+    relays: bool = False
+    """True if the sender forwards traffic between other members."""
+    ticket: bytes = b""
+    """The agreed ticket of a connection with the purpose `TICKET`."""
 
     @property
     def id(self) -> PeerId:
@@ -112,6 +126,8 @@ class HelloInfo:
     version: str = ""
     info: bytes = b""
     features: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    relays: bool = False
 
 
 @dataclass
@@ -145,7 +161,9 @@ class Credentials:
         self.static_public = noise.public_key(self.static)
         self.signature = self.identity.sign(STATIC_DOMAIN, self.static_public)
 
-    def hello(self, purpose: str, invite: Identity | None = None) -> bytes:
+    def hello(
+        self, purpose: str, invite: Identity | None = None, seen: str = "", ticket: bytes = b""
+    ) -> bytes:
         """Return this side's encoded hello.
 
         A joining machine passes its invite's key as `invite`. Its hello has no chain and none of
@@ -175,6 +193,10 @@ class Credentials:
                 mine.info,
                 started_s=self.started_s,
                 features=mine.features,
+                addresses=mine.addresses,
+                seen=seen,
+                relays=mine.relays,
+                ticket=ticket,
             )
         data = codec.encode(hello)
         if len(data) > HELLO_BYTES_MAX:

@@ -9,12 +9,16 @@ and id of every frame. Each frame's payload follows in a record of its own.
   what they have queued.
 - The timeout for a silent peer runs only while this side is waiting to read. A slow local handler
   therefore never makes the other peer look dead.
+- A link can move from a relayed connection to a direct one without losing or reordering a frame.
+  Each side ends its use of the old connection with a `MOVE` frame, and the other side reads the
+  old connection up to that frame before it reads the new one.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from itertools import count
 from typing import Final, TypeAlias
 
@@ -29,6 +33,9 @@ from grid.transport.frames import (
     DIAL_ME,
     ERROR,
     MESSAGE,
+    MOVE,
+    PATH_NOTE,
+    PATH_REQUEST,
     PING,
     REPLY,
     REQUEST,
@@ -77,6 +84,7 @@ class Link:
         message of the handshake.
         """
         self.channel = channel
+        """The current connection. It changes when the link moves."""
         self.outbox = FrameQueue()
         self.inbox = FrameQueue()
         """The received messages. The link stops reading while this queue is full."""
@@ -86,7 +94,9 @@ class Link:
         """
         self.began = trio.current_time()
         self.last_used = self.began
-        """The time at which a frame other than a ping was last sent or received."""
+        """The time at which a frame other than a ping or a `PATH_NOTE` was last sent or
+        received.
+        """
         self.kept: Callable[[], bool] = lambda: False
         """A function that returns whether this side wants a permanent connection. The link's owner
         sets it.
@@ -102,6 +112,14 @@ class Link:
         """The reason for which the link has ended or is ending."""
         self.meter: Meter | None = None
         """An optional meter, set by the owner, that measures the speed of this link's writes."""
+        self.on_path: Callable[[bytes], Awaitable[bytes]] | None = None
+        self.on_note: Callable[[bytes], None] | None = None
+        """The handlers of `PATH_REQUEST` and `PATH_NOTE` frames. The owner sets them if both sides
+        have the feature "paths". Otherwise such a frame is an error.
+        """
+        self._original = channel
+        self._moving = trio.Event()
+        self._moved_directions = 0
         self._answer = answer
         self._handler_slots = trio.Semaphore(at_once)
         self._first = first
@@ -127,6 +145,31 @@ class Link:
             self.why = self.why or why
             self.outbox.force(Frame(BYE, 0, why.encode(errors="backslashreplace")))
 
+    async def move(self, channel: SecureChannel) -> None:
+        """Continue this link on `channel`, which leads to the same process. The other side must do
+        the same. A link moves at most once, and `channel` is closed if it comes too late.
+        """
+        if self._moving.is_set() or self._scope.cancel_called:
+            await channel.aclose()
+            return
+        self.channel = channel
+        self._moving.set()
+        self.outbox.force(Frame(MOVE, 0, b""))
+
+    async def _leave_original(self) -> SecureChannel:
+        """Return the connection on which the reader or the writer continues after a `MOVE`.
+
+        The original connection is closed once both have left it. Raises ChannelClosed.
+        """
+        with trio.move_on_after(DEAD_S):
+            await self._moving.wait()
+        if not self._moving.is_set():
+            raise ChannelClosed("the other end moved to a connection that never arrived here")
+        self._moved_directions += 1
+        if self._moved_directions == 2:
+            await self._original.aclose()
+        return self.channel
+
     @property
     def quiet(self) -> bool:
         """True if the link has no work in progress and neither side wants it to be permanent."""
@@ -145,7 +188,9 @@ class Link:
             self.outbox.close(PeerUnreachable(self.channel.peer, self.why))
             for pending in self._asked.values():
                 pending.done.set()
-            await self.channel.aclose()
+            with trio.CancelScope(shield=True):
+                await self._original.aclose()
+                await self.channel.aclose()
 
     def wake_waiters(self) -> None:
         """Wake the tasks that wait for a message or for the link's end.
@@ -181,9 +226,10 @@ class Link:
         return bytes(pending.answer.payload)
 
     async def _write(self) -> None:
+        channel = self._original
         try:
             if self._first is not None:
-                await self.channel.send(self._first)
+                await channel.send(self._first)
             frames: list[Frame] = []
             while not any(frame.kind == BYE for frame in frames):
                 # This ping is sent if no frame is queued within `KEEPALIVE_S`.
@@ -195,21 +241,32 @@ class Link:
                 meter = self.meter if size >= METERED_BYTES_MIN else None
                 if meter is not None:
                     meter.begin()
-                await self.channel.send(headers, *(frame.payload for frame in frames))
+                await channel.send(headers, *(frame.payload for frame in frames))
                 if meter is not None:
                     meter.end(size)
-                if any(frame.kind != PING for frame in frames):
+                kinds = {frame.kind for frame in frames}
+                if kinds - {PING, PATH_NOTE}:
                     self.last_used = trio.current_time()
+                if MOVE in kinds:
+                    channel = await self._leave_original()
             await trio.sleep(CLOSE_S)
             self.end("")
         except ChannelClosed as error:
             self.end(str(error))
 
     async def _read(self) -> None:
+        channel = self._original
         try:
             while True:
-                for kind, number in _HEADER.iter_unpack(await self.channel.receive(DEAD_S)):
-                    await self._take(Frame(kind, number, await self.channel.receive(DEAD_S)))
+                moves = False
+                for kind, number in _HEADER.iter_unpack(await channel.receive(DEAD_S)):
+                    frame = Frame(kind, number, await channel.receive(DEAD_S))
+                    if kind == MOVE and channel is self._original:
+                        moves = True
+                    else:
+                        await self._take(frame)
+                if moves:
+                    channel = await self._leave_original()
         except struct.error:
             self.end("the other end broke the frame format")
         except ChannelClosed as error:
@@ -220,10 +277,13 @@ class Link:
         if kind == PING:
             self.kept_there = bool(number)
             return
+        if kind == PATH_NOTE and self.on_note is not None:
+            self.on_note(bytes(payload))
+            return
         self.last_used = trio.current_time()
         if kind == MESSAGE:
             await self.inbox.put(frame)
-        elif kind in (REQUEST, DIAL_ME, TWIN):
+        elif kind in (REQUEST, DIAL_ME, TWIN) or (kind == PATH_REQUEST and self.on_path):
             if number in self._answering:
                 raise ChannelClosed("the other end broke the frame format")
             if (
@@ -255,13 +315,16 @@ class Link:
     async def _reply(self, frame: Frame, scope: trio.CancelScope) -> None:
         try:
             with scope:
-                if not self.known.is_set():
+                # A request about paths concerns only the transport, so it doesn't wait behind the
+                # daemon's requests.
+                on_path = self.on_path if frame.kind == PATH_REQUEST else None
+                if on_path is None and not self.known.is_set():
                     await self.known.wait()
-                async with self._handler_slots:
+                async with nullcontext() if on_path else self._handler_slots:
                     try:
-                        reply = Frame(
-                            REPLY, frame.id, await self._answer(frame.kind, bytes(frame.payload))
-                        )
+                        payload = bytes(frame.payload)
+                        answer = on_path(payload) if on_path else self._answer(frame.kind, payload)
+                        reply = Frame(REPLY, frame.id, await answer)
                     except RemoteError as error:
                         reply = _error(frame.id, error.code, error.text)
                     await self.outbox.put(reply)

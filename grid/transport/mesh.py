@@ -7,6 +7,7 @@ use a separate connection, so that a heartbeat never waits behind megabytes of d
 connection of either kind, and to dial a peer means to open a connection to it.
 
 - `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
+- A peer that can't be dialled is reached through another member (see `grid.transport.paths`).
 - A peer's messages are handled in order, one at a time, between the handler's `on_up` and
   `on_down`. Its requests are handled concurrently. A slow handler delays only that peer.
 - Delivery is at most once. A connection that breaks loses its queued and in-flight messages.
@@ -18,6 +19,7 @@ connection of either kind, and to dial a peer means to open a connection to it.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random
 import time
@@ -28,6 +30,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from trio.abc import HalfCloseableStream
 
 from dht.address import format_address
 from dht.core.identity import PeerId
@@ -36,12 +39,22 @@ from dht.network import Address, Network
 from dht.supervision import Overseer, contained
 from grid.protocol import codec
 from grid.transport import compression
-from grid.transport.channel import SecureChannel
+from grid.transport.channel import Path, SecureChannel
 from grid.transport.dialling import AddressBook, Dialler, Locate
 from grid.transport.errors import BlobMissing, HandshakeError, PeerUnreachable, Refused, RemoteError
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
 from grid.transport.handler import MeshHandler as MeshHandler
-from grid.transport.hello import BLOBS, KNOCK, PEER, Code, Credentials, Hello, HelloInfo, Verdict
+from grid.transport.hello import (
+    BLOBS,
+    KNOCK,
+    PEER,
+    TICKET,
+    Code,
+    Credentials,
+    Hello,
+    HelloInfo,
+    Verdict,
+)
 from grid.transport.limits import (
     BLOB_READ_S,
     BLOB_SERVED_AT_ONCE,
@@ -59,6 +72,8 @@ from grid.transport.limits import (
 )
 from grid.transport.link import Link
 from grid.transport.meter import Meter
+from grid.transport.paths.paths import Paths
+from grid.transport.paths.routes import Member
 from grid.transport.reception import Reception
 from grid.transport.remote import Dial, Remote
 from grid.transport.service import ReadBlob, Service, check_size
@@ -69,6 +84,10 @@ log = logging.getLogger(__name__)
 JOINER_ADDRESSES_MAX: Final = 16
 """A joining machine is given the addresses of at most this many members. It finds the other members
 in the DHT.
+"""
+REVERSE_AFTER_S: Final = 0.25
+"""The head start of this peer's dial for a blob connection, before the other peer is asked to dial
+as well.
 """
 
 
@@ -90,12 +109,14 @@ class Mesh:
         clock: Callable[[], float] = time.time,
         rng: random.Random | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
+        relay_bytes_per_s: float = math.inf,
     ) -> None:
         """Create a mesh that passes incoming traffic to `handler`.
 
         `locate` looks up a peer's addresses when no known address works. `describe` supplies this
         peer's description for each handshake, and `clock` returns the Unix time. `rng` adds jitter
         to retries. `entropy` generates keys, and only tests replace `os.urandom`.
+        `relay_bytes_per_s` limits the traffic that this peer relays for others.
         """
         self.id = membership.identity.id
         self.counters: Counter[str] = Counter()
@@ -107,6 +128,10 @@ class Mesh:
         self.on_incompatible_caller: Callable[[str, int], None] = lambda host, protocol: None
         """A callback for an incoming connection with another version of the protocol. Only the host
         is known, because the handshake ends before the peer identifies itself.
+        """
+        self.on_route: Callable[[bytes, Address], None] = lambda key, address: None
+        """A callback for a member to which a new route has appeared. It gets the member's public
+        key and likely address.
         """
         self._membership = membership
         self._network = network
@@ -129,6 +154,24 @@ class Mesh:
         self._nursery: Overseer | None = None
         self._links: dict[Link, None] = {}
         """All running links, including those for blobs."""
+        self._reception = Reception(
+            self.credentials,
+            self._service,
+            self._accept_unless_twin,
+            self._addresses_for_joiner,
+            self.counters,
+            lambda host, protocol: self.on_incompatible_caller(host, protocol),
+        )
+        self.paths = Paths(
+            network,
+            self.credentials,
+            self._dialler,
+            lambda: self.running,
+            self._reception.welcome,
+            self._found_route,
+            self.counters,
+            relay_bytes_per_s,
+        )
 
     # ---- running ----
 
@@ -140,20 +183,13 @@ class Mesh:
         The bound address is passed to `task_status.started`.
         """
         listener = await self._network.listen_stream(listen)
-        reception = Reception(
-            self.credentials,
-            self._service,
-            self._accept_unless_twin,
-            self._addresses_for_joiner,
-            self.counters,
-            lambda host, protocol: self.on_incompatible_caller(host, protocol),
-        )
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = Overseer(nursery)
                 self._nursery.keep(self._housekeeping)
                 self._nursery.keep(self._stay_connected)
-                self._nursery.keep(reception.run, listener)
+                self._nursery.keep(self.paths.routes.run)
+                self._nursery.keep(self._reception.run, listener)
                 task_status.started(listener.address)
         finally:
             self._nursery = None
@@ -185,12 +221,28 @@ class Mesh:
             await trio.sleep(KEEP_S)
 
     def _dial_kept(self, remote: Remote) -> None:
-        if (
-            remote.wanted
-            and not (remote.link or remote.dial)
-            and trio.current_time() >= remote.retry_at
-        ):
-            self._start_dial(remote)
+        if remote.kept:
+            self._dial_if_due(remote)
+
+    def _dial_if_due(self, remote: Remote, addresses: Sequence[Address] = ()) -> None:
+        if not (remote.link or remote.dial) and trio.current_time() >= remote.retry_at:
+            self._start_dial(remote, addresses)
+
+    def _found_route(self, peer: PeerId, member: Member) -> None:
+        if (remote := self._remotes.get(peer)) is not None:
+            remote.retry_at = 0.0
+        if peer != self.id:
+            self.on_route(*member)
+
+    def network_changed(self, lost_hosts: Sequence[str]) -> None:
+        """Close the connections from addresses that this machine has lost, and dial again at once
+        instead of waiting for the pauses after earlier failures.
+        """
+        for link in list(self._links):
+            if link.channel.path.local_host in lost_hosts:
+                self._lose(self._remote(link.channel.peer), link, "this machine's address changed")
+        for remote in self._remotes.values():
+            remote.failures, remote.retry_at = 0, 0.0
 
     def recheck(self) -> None:
         """Close the connections of revoked or expired members. Call this method after a
@@ -208,6 +260,8 @@ class Mesh:
                     link,
                     f"the peer is not a member any more: {error}",
                 )
+        amendments = self._membership.amendments
+        self.paths.relay.close_unless(lambda hello: amendments.holds(hello.chain, self._clock()))
 
     # ---- connections ----
 
@@ -240,6 +294,16 @@ class Mesh:
         remote = self._remotes.get(peer)
         return remote.link.channel.hello if remote is not None and remote.link is not None else None
 
+    def path(self, peer: PeerId) -> Path | None:
+        """Return the path of the control connection to `peer`, or None if it is not connected."""
+        remote = self._remotes.get(peer)
+        return remote.link.channel.path if remote is not None and remote.link is not None else None
+
+    def failure(self, peer: PeerId) -> str:
+        """Return why the last dial to `peer` failed, or "" if it did not, or there was none."""
+        remote = self._remotes.get(peer)
+        return remote.why if remote is not None and remote.failures else ""
+
     def learn(self, peer: PeerId, addresses: Sequence[Address]) -> None:
         """Remember `addresses` as the first to try when `peer` is next dialled."""
         self._book.learn(peer, addresses)
@@ -263,6 +327,31 @@ class Mesh:
             await dial.done.wait()
             if dial.error:
                 raise PeerUnreachable(peer, dial.error)
+
+    def connect_soon(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
+        """Start to connect to `peer`, unless it is connected or a recent attempt has failed."""
+        if self._nursery is not None and peer != self.id:
+            self._dial_if_due(self._remote(peer), addresses)
+
+    async def greet(self, address: Address) -> Hello | None:
+        """Connect to whichever member listens at `address`. Return its hello, or None."""
+        hello = await self.knock(address)
+        if hello is not None:
+            with suppress(PeerUnreachable):
+                await self.connect(hello.id, [address])
+                return hello
+        return None
+
+    async def welcome(self, stream: HalfCloseableStream, path: Path) -> None:
+        """Serve `stream` as if it had arrived at this peer's port."""
+        await self._reception.welcome(stream, path)
+
+    def keep_relays(self, relays: Sequence[PeerId]) -> None:
+        """Stay connected to `relays`, in place of those of the previous call."""
+        for peer in relays:
+            self._remote(peer)
+        for remote in self._remotes.values():
+            remote.is_relay = remote.id in relays
 
     def keep(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
         """Stay connected to `peer`, and reconnect after any break, until `unkeep` is called."""
@@ -294,13 +383,13 @@ class Mesh:
             remote = self._remotes[peer] = Remote(peer)
         return remote
 
-    async def _accept_unless_twin(
-        self, channel: SecureChannel, address: Address, began: float
-    ) -> Verdict:
+    async def _accept_unless_twin(self, channel: SecureChannel, began: float) -> Verdict:
         """Decide on an incoming connection with `_accept`, after checking for a cloned machine.
 
         If two running processes have the same key, the one that started later is refused.
         """
+        if channel.hello.purpose == TICKET:
+            return await self.paths.tickets.accept(channel)
         if channel.peer == self.id:
             self.twins.compare_with_self(channel.hello)
             return Verdict(
@@ -309,11 +398,10 @@ class Mesh:
         link = self._remote(channel.peer).link
         if link is not None and (verdict := await self.twins.separate(link, channel.hello)):
             return verdict
-        return self._accept(channel, address, began)
+        return self._accept(channel, began)
 
-    def _accept(self, channel: SecureChannel, address: Address, began: float) -> Verdict:
-        """Decide on a member's incoming connection from `address`, and start to use the connection
-        if it is accepted.
+    def _accept(self, channel: SecureChannel, began: float) -> Verdict:
+        """Decide on a member's incoming connection, and start to use it if it is accepted.
 
         If two peers dial each other at the same time, the connection opened by the peer with the
         lower id wins. That peer therefore refuses the incoming connection once its own dial has
@@ -325,7 +413,7 @@ class Mesh:
         accepting it would replace a working connection with a dead one.
         """
         remote = self._remote(channel.peer)
-        self._book.learn_from(channel.hello, address, dialled=False)
+        self._book.learn_from(channel)
         dial, link = remote.dial, remote.link
         for_blobs = channel.hello.purpose == BLOBS
         ahead = (dial is not None and dial.authenticated) or (
@@ -371,12 +459,13 @@ class Mesh:
         if remote.dial is not None and not channel.initiator:
             remote.dial.scope.cancel()
         link = Link(channel, partial(self._answer, remote), REQUESTS_RUNNING_MAX, first)
-        link.kept = lambda: remote.wanted
+        link.kept = lambda: remote.kept
         remote.link, remote.failures, remote.protocol = link, 0, None
         remote.unreported_links.append(link)
         self.counters["connections"] += 1
-        if remote.wanted:
+        if remote.kept:
             link.ping()
+        self.paths.attach(link, control=True)
         self.running.start_soon(self._run_link, remote, link)
         if len(remote.unreported_links) == 1:
             self.running.start_soon(self._service.dispatch, remote)
@@ -396,6 +485,7 @@ class Mesh:
     def _lose(self, remote: Remote, link: Link, why: str) -> None:
         """End `link` if it is still running, and stop using it as the control connection."""
         link.end(why)
+        self.paths.routes.remove(link)
         if remote.link is link:
             log.debug("connection to %s: %s", remote.id.hex()[:10], link.why)
             remote.link = None
@@ -421,13 +511,16 @@ class Mesh:
                 await self._dialler.open(address, PEER, self.id, self.twins.compare_with_self)
             ).aclose()
 
-    async def knock(self, address: Address) -> None:
-        """Connect to the member at `address` to find out whether our own membership was revoked.
+    async def knock(self, address: Address) -> Hello | None:
+        """Return the hello of the member at `address`, or None. No connection is kept.
 
-        If so, that member refuses the connection and sends the signed revocation as proof.
+        If our own membership was revoked, that member sends the signed revocation as proof.
         """
         with suppress(OSError, HandshakeError):
-            await (await self._dialler.open(address, KNOCK)).aclose()
+            channel = await self._dialler.open(address, KNOCK)
+            await channel.aclose()
+            return channel.hello
+        return None
 
     # ---- dialling ----
 
@@ -443,7 +536,10 @@ class Mesh:
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.
                 self._adopt(
-                    remote, await self._dialler.reach(remote.id, PEER, addresses, dial.prove)
+                    remote,
+                    await self._dialler.reach(
+                        remote.id, PEER, addresses, dial.prove, relays=self.paths
+                    ),
                 )
         except Refused as refused:
             why = refused.text
@@ -544,27 +640,44 @@ class Mesh:
     async def _link_for_blobs(self, remote: Remote) -> Link:
         """Return the blob connection to `remote`, opening it if necessary. Raises PeerUnreachable.
 
-        If this side cannot connect, it asks the other peer over the control connection to dial
-        back.
+        If this side's dial takes long or fails, the other peer is asked over the control connection
+        to dial as well. The first connection is used, and the other attempt is left to finish:
+        cancelling it could break a connection that the other peer has just begun to use.
         """
-        async with remote.blobs_lock:
-            if remote.blobs is None or remote.blobs.finishing:
-                try:
+        attempts = 0
+        why = "no connection for blobs could be made in either direction"
+
+        async def attempt(reverse: bool) -> None:
+            nonlocal attempts, why
+            try:
+                if not reverse:
                     await self._dial_for_blobs(remote)
-                except PeerUnreachable:
-                    if remote.link is None:
-                        raise
-                    with trio.move_on_after(CONNECT_S + HANDSHAKE_S), suppress(RemoteError):
-                        await (await self._reach(remote.id, b"")).request(b"", DIAL_ME)
-            if remote.blobs is None:
-                raise PeerUnreachable(
-                    remote.id, "no connection for blobs could be made in either direction"
-                )
-            return remote.blobs
+                elif remote.link is not None:
+                    with trio.move_on_after(CONNECT_S + HANDSHAKE_S):
+                        await remote.link.request(b"", DIAL_ME)
+            except (PeerUnreachable, RemoteError) as error:
+                if remote.link is None and isinstance(error, PeerUnreachable):
+                    why = error.why
+            finally:
+                attempts -= 1
+                remote.blobs_changed.unpark_all()
+
+        async with remote.blobs_lock:
+            for reverse, patience_s in ((False, REVERSE_AFTER_S), (True, math.inf)):
+                if remote.usable_blobs is None:
+                    attempts += 1
+                    self.running.start_soon(attempt, reverse)
+                with trio.move_on_after(patience_s):
+                    while attempts and remote.usable_blobs is None:
+                        await remote.blobs_changed.park()
+            if (link := remote.usable_blobs) is None:
+                raise PeerUnreachable(remote.id, why)
+            return link
 
     async def _dial_for_blobs(self, remote: Remote) -> None:
         try:
-            self._adopt_for_blobs(remote, await self._dialler.reach(remote.id, BLOBS))
+            channel = await self._dialler.reach(remote.id, BLOBS, relays=self.paths)
+            self._adopt_for_blobs(remote, channel)
         except Refused as error:
             raise PeerUnreachable(remote.id, error.text) from error
 
@@ -577,5 +690,6 @@ class Mesh:
         )
         link.meter = meter
         link.known.set()
+        self.paths.attach(link, control=False)
         remote.add_blob_link(link)
         self.running.start_soon(self._run_link, remote, link)

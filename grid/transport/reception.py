@@ -23,10 +23,10 @@ from trio.abc import HalfCloseableStream
 
 from dht.address import format_address
 from dht.core.rates import source_of
-from dht.network import Address, Listener
+from dht.network import Listener, local_address
 from dht.supervision import Overseer
 from grid.protocol import codec
-from grid.transport.channel import SecureChannel, respond
+from grid.transport.channel import Path, SecureChannel, Way, respond
 from grid.transport.errors import (
     ChannelClosed,
     HandshakeError,
@@ -35,7 +35,7 @@ from grid.transport.errors import (
     RemoteError,
     VersionMismatch,
 )
-from grid.transport.hello import BLOBS, JOIN, PEER, Code, Credentials, Verdict
+from grid.transport.hello import BLOBS, JOIN, KNOCK, PEER, TICKET, Code, Credentials, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
 from grid.transport.pacing import Pacing
 from grid.transport.service import Service
@@ -57,7 +57,7 @@ class Reception:
         self,
         credentials: Credentials,
         service: Service,
-        accept: Callable[[SecureChannel, Address, float], Awaitable[Verdict]],
+        accept: Callable[[SecureChannel, float], Awaitable[Verdict]],
         addresses_for_joiner: Callable[[], Sequence[str]],
         counters: Counter[str],
         incompatible: Callable[[str, int], None],
@@ -93,23 +93,30 @@ class Reception:
                 except trio.ClosedResourceError:
                     log.warning("no longer listening: the socket was closed")
                     return
-                connections.start_soon(self._welcome, stream, remote)
+                path = Path(Way.ACCEPTED, remote, local_address(stream)[0])
+                connections.start_soon(self.welcome, stream, path)
 
-    async def _welcome(self, stream: HalfCloseableStream, remote: Address) -> None:
+    async def welcome(self, stream: HalfCloseableStream, path: Path) -> None:
+        """Serve as the responder on `stream`, which need not have come from the listening socket.
+
+        Return once the connection has been handed to the mesh or closed.
+        """
+        remote = path.address
         self._counters["accepted"] += 1
         began = trio.current_time()
         try:
-            channel = await self._handshake(stream, source_of(remote[0]))
+            channel = await self._handshake(stream, path)
             if channel is not None:
-                await self._decide(channel, remote, began)
+                await self._decide(channel, began)
         except (HandshakeError, ChannelClosed, PeerUnreachable) as error:
             self._counters[type(error).__name__] += 1
             log.debug("connection from %s: %s", format_address(remote), error)
             if isinstance(error, VersionMismatch):
                 self._incompatible(remote[0], error.theirs)
 
-    async def _handshake(self, stream: HalfCloseableStream, source: str) -> SecureChannel | None:
+    async def _handshake(self, stream: HalfCloseableStream, path: Path) -> SecureChannel | None:
         """Return the channel, or None if the handshake was aborted to make room for a newer one."""
+        source = source_of(path.address[0])
         if len(self._half_open) >= HALF_OPEN_MAX:
             ((greediest, _),) = Counter(self._half_open.values()).most_common(1)
             oldest = next(scope for scope, its in self._half_open.items() if its == greediest)
@@ -120,12 +127,14 @@ class Reception:
         self._half_open[scope] = source
         try:
             with scope:
-                return await respond(stream, self._credentials, partial(self._pacing.turn, source))
+                return await respond(
+                    stream, self._credentials, partial(self._pacing.turn, source), path
+                )
         finally:
             self._half_open.pop(scope, None)
         return None
 
-    async def _decide(self, channel: SecureChannel, remote: Address, began: float) -> None:
+    async def _decide(self, channel: SecureChannel, began: float) -> None:
         """Admit a joining machine, hand a member's connection to the mesh, or refuse the caller."""
         purpose = channel.hello.purpose
         if purpose == JOIN and channel.hello.invite:
@@ -144,10 +153,13 @@ class Reception:
                 channel, Verdict(Code.REFUSED, str(error), statements=evidence)
             )
             raise
-        self._pacing.refund(source_of(remote[0]))
+        self._pacing.refund(source_of(channel.path.address[0]))
+        if purpose == KNOCK:
+            await self._send_and_close(channel, Verdict(Code.OK))
+            return
         verdict = Verdict(Code.REFUSED, "the peer does not support this connection's purpose")
-        if purpose in (PEER, BLOBS):
-            verdict = await self._accept(channel, remote, began)
+        if purpose in (PEER, BLOBS, TICKET):
+            verdict = await self._accept(channel, began)
         if verdict.code != Code.OK:
             await self._send_and_close(channel, verdict)
             self._counters[f"verdict_{verdict.code}"] += 1

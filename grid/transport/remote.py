@@ -50,6 +50,8 @@ class Remote:
         self.dial: Dial | None = None
         self.wanted = False
         """True if the mesh must keep this peer connected."""
+        self.is_relay = False
+        """True if this peer is one of our relays, which the mesh keeps connected as well."""
         self.failures = 0
         self.why = "not connected"
         """The reason for which the last attempt to connect failed."""
@@ -65,7 +67,14 @@ class Remote:
         self.blob_links: deque[Link] = deque()
         """All links for blobs, oldest first. `blobs` is the link that new reads use."""
         self.blobs_lock = trio.Lock()
+        self.blobs_changed = trio.lowlevel.ParkingLot()
+        """The trio tasks that wait for a link for blobs, or for an attempt at one to end."""
         self.reads = trio.Semaphore(BLOB_READS_MAX)
+
+    @property
+    def kept(self) -> bool:
+        """True if the mesh reconnects to this peer after any break."""
+        return self.wanted or self.is_relay
 
     @property
     def forgettable(self) -> bool:
@@ -73,10 +82,15 @@ class Remote:
             self.link
             or self.blobs
             or self.dial
-            or self.wanted
+            or self.kept
             or self.unreported_links
             or self.blobs_lock.locked()
         )
+
+    @property
+    def usable_blobs(self) -> Link | None:
+        """The link that new reads use, or None if there is none or it is closing."""
+        return self.blobs if self.blobs is not None and not self.blobs.finishing else None
 
     def add_blob_link(self, link: Link) -> None:
         """Use `link` for new blob reads.
@@ -85,6 +99,7 @@ class Remote:
         """
         self.blobs = link
         self.blob_links.append(link)
+        self.blobs_changed.unpark_all()
         for old in list(self.blob_links)[:-BLOB_LINKS_MAX]:
             old.end("the connection was replaced by newer connections")
 

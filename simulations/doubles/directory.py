@@ -180,6 +180,16 @@ class DirectoryNode:
         await trio.sleep(LOOKUP_S)
         return next((contact for contact in self.contacts() if contact.address == address), None)
 
+    def receive_tunnelled(self, datagram: bytes, origin: object) -> None:
+        """See `Node.receive_tunnelled`. These nodes send no datagrams."""
+
+    def is_tunnelled(self, peer: PeerId) -> bool:
+        """See `Node.is_tunnelled`."""
+        return False
+
+    def meet(self, key: bytes, address: Address) -> None:
+        """See `Node.meet`."""
+
     def expect(self, chain: Chain) -> None:
         """See `Node.expect`."""
 

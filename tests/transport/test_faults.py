@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,8 +23,8 @@ import trio.testing
 from dht.address import HOST_CHARS_MAX, format_address, parse_address
 from dht.core.identity import PeerId
 from dht.network import Address, RealNetwork
-from grid.transport.channel import initiate, respond
-from grid.transport.dialling import AddressBook, open_stream
+from grid.transport.channel import Path, Way, initiate, respond
+from grid.transport.dialling import ADDRESSES_PER_PEER_MAX, AddressBook, open_stream
 from grid.transport.errors import ChannelClosed, PeerUnreachable
 from grid.transport.frames import MESSAGE, Frame, FrameQueue
 from grid.transport.hello import PEER, Hello
@@ -177,11 +178,11 @@ def test_address_book_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("grid.transport.dialling.ADDRESSES_KNOWN_MAX", 3)
     book = AddressBook()
     for number in range(5):
-        book.learn(PeerId(bytes([number]) * 20), [("h", number + port) for port in range(1, 9)])
+        book.learn(PeerId(bytes([number]) * 20), [("h", number + port) for port in range(1, 21)])
     assert book.get(PeerId(bytes(20))) == []
-    assert len(book.get(PeerId(bytes([4]) * 20))) == 4
+    assert len(book.get(PeerId(bytes([4]) * 20))) == ADDRESSES_PER_PEER_MAX
     hello = Hello(identity(1).public, b"", (), PEER, address="0.0.0.0:4743")
-    book.learn_from(hello, ("10.1.1.1", 50_000), dialled=False)
+    book.learn_from(SimpleNamespace(hello=hello, path=Path(Way.ACCEPTED, ("10.1.1.1", 50_000))))
     # The peer reported the useless host 0.0.0.0, so the host that it connected from is used.
     assert book.get(hello.id) == [("10.1.1.1", 4743)]
     book.learn_from(hello, ("10.1.1.1", 4744), dialled=True)

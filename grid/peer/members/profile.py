@@ -19,7 +19,7 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 import grid
-from dht.address import format_address
+from dht.address import UNSPECIFIED, format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from dht.core.messages import Count
@@ -33,6 +33,7 @@ from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
 from grid.replication import placement
+from grid.transport.dialling import ADDRESSES_OFFERED_MAX
 from grid.transport.hello import HelloInfo
 from grid.worker.slots import Slots
 
@@ -63,6 +64,10 @@ class Profile:
     trust: TrustList
     listening: Address = ("", 0)
     """The address on which the peer listens. It is set once the socket is open."""
+    hosts: Callable[[], list[str]] = field(default=list)
+    """A function that returns this machine's own IP addresses, best first."""
+    seen_hosts: Callable[[], list[str]] = field(default=list)
+    """A function that returns the addresses from which members see this machine through a NAT."""
     leaving: bool = False
     idle_because: Callable[[], str] = field(default=lambda: "")
 
@@ -73,13 +78,38 @@ class Profile:
 
     @property
     def address(self) -> str:
-        """The address at which other peers can reach this one, as HOST:PORT."""
-        return self.options.advertise or format_address(_dialable(self.listening))
+        """The best address at which other peers may reach this one, as HOST:PORT."""
+        return self.addresses()[0]
+
+    def addresses(self) -> tuple[str, ...]:
+        """Return each HOST:PORT at which other peers may reach this one, best first.
+
+        An address at which members see this machine comes second. It is the only useful one on a
+        cloud VM, and must not be crowded out by those of the machine's other interfaces.
+        """
+        host, port = self.listening
+        own = [host]
+        if host in UNSPECIFIED:
+            own = [each for each in self.hosts() if host == "::" or ":" not in each] or [
+                "127.0.0.1"
+            ]
+        found = [format_address((each, port)) for each in (own[0], *self.seen_hosts(), *own[1:])]
+        advertised = [self.options.advertise] if self.options.advertise else []
+        return tuple(dict.fromkeys([*advertised, *found]))[:ADDRESSES_OFFERED_MAX]
 
     def hello(self) -> HelloInfo:
         """Return the description that is sent to another peer when a connection opens."""
         info = placement.hello_info(self.started_s, self.trust.policy)
-        return HelloInfo(self.address, self.name, grid.__version__, info, features.SUPPORTED)
+        addresses = self.addresses()
+        return HelloInfo(
+            addresses[0],
+            self.name,
+            grid.__version__,
+            info,
+            features.SUPPORTED,
+            addresses,
+            relays=self.options.relay is not False,
+        )
 
     def info(self) -> bytes:
         """Return this peer's row of `grid status`, encoded in less than 1 KiB."""
@@ -170,30 +200,6 @@ async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
                 if contact.id != me:
                     nursery.start_soon(ask, contact)
     return max(1, total)
-
-
-def _dialable(address: Address) -> Address:
-    """Return `address`, with a wildcard host replaced by an IP address that others can connect
-    to.
-    """
-    host, port = address
-    if host not in ("0.0.0.0", "::"):
-        return address
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            # Connecting a UDP socket sends nothing, but makes the kernel choose the outgoing
-            # interface. 192.0.2.1 is reserved for documentation (RFC 5737), so it belongs to no
-            # real host.
-            probe.connect(("192.0.2.1", 9))
-            return probe.getsockname()[0], port
-        # This network has no default route, so any interface other than loopback is used.
-        except OSError:
-            import ifaddr
-
-            ips = [ip.ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
-            return next(
-                (str(ip) for ip in ips if not str(ip).startswith("127.")), "127.0.0.1"
-            ), port
 
 
 def user() -> str:

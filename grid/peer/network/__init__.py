@@ -1,0 +1,9 @@
+"""Keeps this machine reachable on the network that it is on.
+
+`grid.transport.paths` has the mechanisms: relays, and direct paths through NATs. This package
+connects them with the DHT, and decides how they are used.
+
+- `relays.py` chooses the relays that this peer stays connected to.
+- `locations.py` publishes this peer's addresses and relays in the DHT, and finds those of others.
+- `tunnel.py` lets the DHT use the mesh where UDP doesn't get through.
+"""

@@ -1,0 +1,110 @@
+"""Chooses this peer's relays: the members through which others reach it when they can't dial it.
+
+A peer can't know who will fail to dial it, so it goes by two signs:
+
+- It can dial a member outside its own subnets, which is called a *far* member. There may be a NAT
+  in between, and a far member that accepts connections is likely to accept those of others too.
+- No member has dialled it. It may have a firewall, and then a member on its own LAN helps too.
+
+A relay that is lost is dialled again until another one has taken its place. That also reconnects a
+grid in which only this peer can dial. This module also watches the machine's own addresses, so that
+a laptop that changes its network reconnects without waiting for timeouts.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.transport.channel import Way
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from dht.network import Network
+    from dht.node import Contact, Node
+    from grid.transport.mesh import Mesh
+
+RELAYS: Final = 2
+"""The number of relays. With two, the loss of one needs no search for another."""
+CHECK_S: Final = 1.0
+PROBES_MAX: Final = 8
+"""The number of far members that are tested at once for whether they can be dialled."""
+PROBE_AGAIN_S: Final = 300.0
+
+
+class Relays:
+    """The relays of one peer."""
+
+    def __init__(self, network: Network, mesh: Mesh, node: Node) -> None:
+        self.chosen: list[PeerId] = []
+        self._network = network
+        self._mesh = mesh
+        self._node = node
+        self._hosts = network.own_hosts()
+        self._probed_s: dict[PeerId, float] = {}
+        """The time of the last test of each contact of the DHT."""
+        self._far_relays = 0
+
+    async def run(self) -> None:
+        """Keep the relays chosen and connected, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_probing)
+            while True:
+                await trio.sleep(CHECK_S)
+                self._notice_new_network()
+                self._choose()
+
+    def _notice_new_network(self) -> None:
+        before, self._hosts = self._hosts, self._network.own_hosts()
+        if before != self._hosts:
+            self._probed_s.clear()
+            self._mesh.network_changed([host for host in before if host not in self._hosts])
+
+    def _choose(self) -> None:
+        channels = {peer: link.channel for peer, link in self._mesh.paths.routes.links.items()}
+        is_dialled = any(channel.path.way is Way.ACCEPTED for channel in channels.values())
+        is_near = {
+            peer: self._network.is_near(channel.path.address[0])
+            for peer, channel in channels.items()
+            if channel.path.way is Way.DIALLED and channel.hello.relays
+        }
+        self._far_relays = sum(not near for near in is_near.values())
+        usable = sorted(
+            (peer for peer, near in is_near.items() if not (near and is_dialled)),
+            key=lambda peer: (is_near[peer], peer not in self.chosen, peer),
+        )
+        lost = [peer for peer in self.chosen if peer not in channels]
+        self.chosen = [*usable, *lost][:RELAYS]
+        self._mesh.keep_relays(self.chosen)
+
+    async def _keep_probing(self) -> None:
+        """Look for far members that can be dialled, while too few of them are connected.
+
+        In a lab of twenty workstations and one cloud VM, a workstation has no other reason to
+        connect to the VM. All peers try the lowest ids first, and so tend to share their relays.
+        """
+        while True:
+            await trio.sleep(CHECK_S)
+            if self._far_relays >= RELAYS:
+                continue
+            contacts, now_s = self._node.contacts(), trio.current_time()
+            self._probed_s = {
+                peer: at_s for peer, at_s in self._probed_s.items() if now_s < at_s + PROBE_AGAIN_S
+            }
+            async with trio.open_nursery() as nursery:
+                for contact in contacts:
+                    if contact.id in self._probed_s or self._mesh.path(contact.id) is not None:
+                        continue
+                    if len(nursery.child_tasks) < PROBES_MAX:
+                        self._probed_s[contact.id] = now_s
+                        if not self._network.is_near(contact.address[0]):
+                            nursery.start_soon(self._probe, contact)
+
+    async def _probe(self, contact: Contact) -> None:
+        hello = await self._mesh.knock(contact.address)
+        if hello is not None and hello.relays:
+            with suppress(TransportError):
+                await self._mesh.connect(hello.id)

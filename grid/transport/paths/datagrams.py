@@ -1,0 +1,71 @@
+"""Carries the DHT's datagrams over control connections (see `dht.kademlia.tunnel`).
+
+A datagram goes over the link to its target if there is one, and otherwise through a neighbour that
+has such a link. It needs no circuit. The DHT pings every member now and then, so with circuits each
+pair of machines in a grid would be connected all the time.
+
+Datagrams are dropped instead of queued when a link is congested, just as a router would drop them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.core.rates import Buckets
+from dht.kademlia.tunnel import Tunnelled
+from grid.protocol import codec
+from grid.transport.frames import PATH_NOTE, Frame
+from grid.transport.link import Link
+from grid.transport.paths.messages import Datagram, RelayedDatagram
+from grid.transport.paths.routes import Routes
+
+FORWARDED: Final = (200.0, 1_000)
+"""The number of datagrams that a relay forwards for one member, as (per second, burst size)."""
+QUEUED_FRAMES_MAX: Final = 512
+"""A link with this many frames in its queue takes no datagram. Datagrams thus can't fill the queue,
+and crowd out the messages of the daemon.
+"""
+
+
+class Datagrams:
+    """Sends, forwards and receives tunnelled datagrams."""
+
+    def __init__(self, me: PeerId, routes: Routes, relays: Callable[[], bool]) -> None:
+        """`relays` returns whether this peer forwards traffic for others."""
+        self.receive: Callable[[bytes, Tunnelled], bytes | None] = lambda data, origin: None
+        """The DHT's handler. It returns the datagram to send back, if any."""
+        self._me = me
+        self._routes = routes
+        self._relays = relays
+        self._forwarded = Buckets(*FORWARDED)
+
+    def send(self, peer: PeerId, data: bytes, attempt: int) -> None:
+        """Send a datagram to `peer`, if there is a route. Attempts take the routes in turn."""
+        links = self._routes.links
+        carriers = [peer] * (peer in links) + self._routes.relays_to(peer)
+        if carriers:
+            _post(links[carriers[attempt % len(carriers)]], Datagram(peer, data))
+
+    def hear(self, link: Link, note: Datagram | RelayedDatagram) -> None:
+        """Handle a datagram that has arrived on `link`."""
+        carrier = link.channel.peer
+        link.last_used = trio.current_time()
+        if isinstance(note, Datagram) and note.target != self._me:
+            onward = self._routes.neighbour(PeerId(note.target))
+            if onward and self._relays() and self._forwarded.allows(carrier, trio.current_time()):
+                _post(onward, RelayedDatagram(carrier, note.data))
+            return
+        sender = carrier if isinstance(note, Datagram) else PeerId(note.origin)
+        address = self._routes.address_of(sender)
+        if address and (answer := self.receive(note.data, Tunnelled(sender, address, carrier))):
+            _post(link, Datagram(sender, answer))
+
+
+def _post(link: Link, note: Datagram | RelayedDatagram) -> None:
+    if len(link.outbox) < QUEUED_FRAMES_MAX:
+        link.last_used = trio.current_time()
+        link.outbox.offer(Frame(PATH_NOTE, 0, codec.encode(note)))

@@ -1,0 +1,261 @@
+"""Moves a relayed link to a direct path, if the networks between its two peers allow one.
+
+The peer with the lower id *leads*: it proposes an attempt over the link itself. Both sides then try
+two things.
+
+1. Each dials the other. The dial that made the link went in one direction only, and the reverse may
+   work.
+2. Half a second later, they try a simultaneous open, as libp2p's DCUtR does. Each has picked a
+   local port, and has learned how its NAT maps that port by connecting to a neighbour from it. They
+   exchange these endpoints, and connect to each other at the same moment. Each NAT or firewall sees
+   a packet go out, and lets the other side's packet in as if it were the answer.
+
+A simultaneous open fails if a NAT picks a new port for each destination. The link then stays on its
+relay, and later attempts are ever rarer.
+
+Several connections may succeed at once. The leader picks the first, and says so on it. Only then
+does either side move the link, so that both always move to the same connection.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+from trio.abc import HalfCloseableStream
+
+from dht.address import Address, parse_address
+from dht.core.messages import HOST_CHARS_MAX
+from dht.network import Network, local_address
+from dht.supervision import Nursery
+from grid.protocol import codec
+from grid.transport.channel import Path, Way, initiate
+from grid.transport.dialling import Dialler, open_stream
+from grid.transport.errors import RemoteError, TransportError
+from grid.transport.frames import PATH_REQUEST
+from grid.transport.hello import KNOCK, TICKET, Credentials
+from grid.transport.link import Link
+from grid.transport.paths.messages import ENDPOINTS_MAX, TICKET_BYTES, GoDirect, GoingDirect
+from grid.transport.paths.routes import Routes
+from grid.transport.paths.tickets import Meeting, Tickets
+
+log = logging.getLogger(__name__)
+
+ATTEMPT_S: Final = 5.0
+"""The time for which the leader waits for a direct connection. The other side waits twice as long,
+so that it is still there when the leader makes its choice.
+"""
+PROPOSAL_S: Final = 30.0
+"""The timeout for the answer to a proposal, which may queue behind blobs on a slow path."""
+MAPPING_S: Final = 2.0
+"""The timeout for learning how a port is mapped."""
+PUNCH_AFTER_S: Final = 0.5
+PUNCH_AGAIN_S: Final = 0.25
+"""The pause after a router has refused a connection, because the other side's had not left yet."""
+RETRY_S_MIN: Final = 5.0
+RETRY_S_MAX: Final = 600.0
+"""The pause between two attempts starts at `RETRY_S_MIN`, and quadruples up to this limit."""
+CHOSEN: Final = b"chosen"
+"""The record with which the leader marks the connection that it has picked."""
+_FAILURES: Final = (OSError, TransportError, codec.CodecError)
+
+Welcome = Callable[[HalfCloseableStream, Path], Awaitable[None]]
+"""A function that runs the responder's side of the handshake on a stream."""
+
+
+class _Port(NamedTuple):
+    """A local port for a simultaneous open, and the endpoints at which others may see it."""
+
+    number: int = 0
+    endpoints: tuple[Address, ...] = ()
+
+
+class DirectPaths:
+    """This peer's attempts to move its relayed links."""
+
+    def __init__(
+        self,
+        network: Network,
+        credentials: Credentials,
+        dialler: Dialler,
+        tickets: Tickets,
+        routes: Routes,
+        welcome: Welcome,
+    ) -> None:
+        self._network = network
+        self._credentials = credentials
+        self._dialler = dialler
+        self._tickets = tickets
+        self._routes = routes
+        self._welcome = welcome
+        self._following: dict[Link, None] = {}
+
+    # ---- the leader's side ----
+
+    async def lead(self, link: Link) -> None:
+        """Make attempts until `link` has moved or ended."""
+        pause_s = RETRY_S_MIN
+        while not link.ended.is_set():
+            try:
+                await self._attempt(link)
+                return
+            except (*_FAILURES, trio.TooSlowError) as error:
+                log.debug("no direct path to %s: %r", link.channel.peer.hex()[:8], error)
+            with trio.move_on_after(pause_s):
+                await link.ended.wait()
+            pause_s = min(4 * pause_s, RETRY_S_MAX)
+
+    async def _attempt(self, link: Link) -> None:
+        port = await self._map_port()
+        ticket = self._credentials.entropy(TICKET_BYTES)
+        async with self._tickets.expect(link.channel.peer, ticket) as meeting:
+            asked_s = trio.current_time()
+            with trio.fail_after(PROPOSAL_S):
+                data = await link.request(
+                    codec.encode(GoDirect(ticket, port.endpoints)), PATH_REQUEST
+                )
+            answer = codec.decode(data, GoingDirect)
+            # The other side started its countdown when it answered, half a round trip ago.
+            late_s = (trio.current_time() - asked_s - answer.spent_s) / 2
+            punch_at_s = trio.current_time() + PUNCH_AFTER_S - max(0.0, late_s)
+
+            async def identify(stream: HalfCloseableStream, path: Path) -> None:
+                channel, _ = await initiate(
+                    stream,
+                    self._credentials,
+                    TICKET,
+                    expected=meeting.peer,
+                    path=path,
+                    ticket=ticket,
+                )
+                await meeting.add(channel)
+
+            with trio.fail_after(ATTEMPT_S):
+                async with trio.open_nursery() as nursery:
+                    self._start(nursery, meeting, port, answer.endpoints, punch_at_s, identify)
+                    channel = await meeting.take()
+                    nursery.cancel_scope.cancel()
+        try:
+            await channel.send(CHOSEN)
+        except BaseException:
+            await channel.aclose()
+            raise
+        await link.move(channel)
+
+    # ---- the other side ----
+
+    async def follow(
+        self, nursery: Nursery, link: Link, proposal: GoDirect, moved: Callable[[], None]
+    ) -> GoingDirect:
+        """Start the attempt that the leader proposes, and return the answer. Raises RemoteError.
+
+        `moved` is called if the attempt succeeds.
+        """
+        if link.channel.path.way is not Way.RELAYED or link in self._following:
+            raise RemoteError("refused", "the connection is direct, or is already being moved")
+        began_s = trio.current_time()
+        self._following[link] = None
+        try:
+            port = await self._map_port()
+            meeting = self._tickets.expect(link.channel.peer, proposal.ticket)
+        except BaseException:
+            del self._following[link]
+            raise
+        nursery.start_soon(self._follow, link, meeting, port, proposal, moved)
+        return GoingDirect(port.endpoints, min(trio.current_time() - began_s, MAPPING_S))
+
+    async def _follow(
+        self,
+        link: Link,
+        meeting: Meeting,
+        port: _Port,
+        proposal: GoDirect,
+        moved: Callable[[], None],
+    ) -> None:
+        async def take_candidate() -> None:
+            """Wait for a connection, and move to it if the leader chooses it."""
+            channel = await meeting.take()
+            nursery.start_soon(take_candidate)
+            chosen = False
+            try:
+                with suppress(TransportError):
+                    chosen = await channel.receive() == CHOSEN
+            finally:
+                if not chosen:
+                    await channel.aclose()
+            if chosen:
+                await link.move(channel)
+                moved()
+                nursery.cancel_scope.cancel()
+
+        punch_at_s = trio.current_time() + PUNCH_AFTER_S
+        try:
+            async with meeting, trio.open_nursery() as nursery:
+                nursery.cancel_scope.deadline = trio.current_time() + 2 * ATTEMPT_S
+                self._start(nursery, meeting, port, proposal.endpoints, punch_at_s, self._welcome)
+                await take_candidate()
+        finally:
+            del self._following[link]
+
+    # ---- both sides ----
+
+    def _start(
+        self,
+        nursery: trio.Nursery,
+        meeting: Meeting,
+        port: _Port,
+        theirs: tuple[Address, ...],
+        punch_at_s: float,
+        handshake: Welcome,
+    ) -> None:
+        """Start to dial and to punch. `handshake` is called with each stream that is punched."""
+
+        async def dial() -> None:
+            with suppress(TransportError):
+                await meeting.add(
+                    await self._dialler.reach(meeting.peer, TICKET, ticket=meeting.ticket)
+                )
+
+        async def punch(endpoint: Address) -> None:
+            await trio.sleep_until(punch_at_s)
+            while True:
+                try:
+                    stream = await open_stream(self._network, endpoint, port.number)
+                    break
+                except OSError:
+                    await trio.sleep(PUNCH_AGAIN_S)
+            with suppress(TransportError):
+                await handshake(stream, Path(Way.PUNCHED, endpoint, local_address(stream)[0]))
+
+        nursery.start_soon(dial)
+        for endpoint in theirs if port.number else ():
+            nursery.start_soon(punch, endpoint)
+
+    async def _map_port(self) -> _Port:
+        """Pick a local port, and ask a neighbour at which endpoint it sees that port.
+
+        A neighbour outside this machine's subnets is preferred, because only it sees the effect of
+        a NAT. The port's local endpoints are offered too, for two firewalled machines on one LAN.
+        """
+        channels = [link.channel for link in self._routes.links.values()]
+        dialled = [channel for channel in channels if channel.path.way is Way.DIALLED]
+        witness = min(
+            dialled, key=lambda each: self._network.is_near(each.path.address[0]), default=None
+        )
+        if witness is None:
+            return _Port()
+        with trio.move_on_after(MAPPING_S), suppress(*_FAILURES):
+            stream = await open_stream(self._network, witness.path.address, source_port=0)
+            number = local_address(stream)[1]
+            channel, _ = await initiate(
+                stream, self._credentials, KNOCK, expected=witness.peer, path=witness.path
+            )
+            await channel.aclose()
+            found = [parse_address(channel.hello.seen)]
+            found += [(host, number) for host in self._network.own_hosts()]
+            usable = [each for each in found if each and 0 < len(each[0]) <= HOST_CHARS_MAX]
+            return _Port(number, tuple(dict.fromkeys(usable))[:ENDPOINTS_MAX])
+        return _Port()

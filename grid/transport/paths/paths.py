@@ -1,0 +1,208 @@
+"""Ties the parts of this package to the mesh, and answers other peers' messages about paths."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+from trio.abc import HalfCloseableStream
+
+from dht.address import parse_address
+from dht.core.identity import PeerId
+from dht.core.rates import Buckets
+from dht.network import Network
+from dht.supervision import Nursery
+from grid.protocol import codec, features
+from grid.transport.channel import Path, Way
+from grid.transport.dialling import Dialler, brief
+from grid.transport.errors import (
+    ChannelClosed,
+    HandshakeError,
+    PeerUnreachable,
+    RemoteError,
+    TransportError,
+)
+from grid.transport.frames import PATH_REQUEST
+from grid.transport.hello import KNOCK, Credentials
+from grid.transport.limits import CONNECT_S, HANDSHAKE_S
+from grid.transport.link import Link
+from grid.transport.paths import messages
+from grid.transport.paths.datagrams import Datagrams
+from grid.transport.paths.direct import DirectPaths, Welcome
+from grid.transport.paths.relay import Relay, open_leg
+from grid.transport.paths.routes import Member, Routes
+from grid.transport.paths.tickets import Meeting, Tickets
+
+REQUESTS: Final = (100.0, 512)
+"""The limit on one member's requests, as (per second, burst size). Each costs a handshake."""
+DIAL_BACKS: Final = (1.0, 5)
+"""The lower limit on one member's requests to be dialled back."""
+SEEN_HOSTS_MAX: Final = 2
+"""The number of addresses that `Paths.seen_hosts` returns: usually one for each IP version."""
+
+
+class Paths:
+    """Everything that one mesh does to reach peers that it can't simply dial."""
+
+    def __init__(
+        self,
+        network: Network,
+        credentials: Credentials,
+        dialler: Dialler,
+        nursery: Callable[[], Nursery],
+        welcome: Welcome,
+        found: Callable[[PeerId, Member], None],
+        counters: Counter[str],
+        relay_bytes_per_s: float,
+    ) -> None:
+        """`welcome` serves an incoming stream, and `found` is told of each new route."""
+        self.tickets = Tickets()
+        self.routes = Routes(found)
+        self.relay = Relay(dialler, self.tickets, relay_bytes_per_s)
+        self.datagrams = Datagrams(credentials.identity.id, self.routes, lambda: self._relays)
+        self._direct = DirectPaths(
+            network, credentials, dialler, self.tickets, self.routes, welcome
+        )
+        self._credentials = credentials
+        self._dialler = dialler
+        self._nursery = nursery
+        self._welcome = welcome
+        self._counters = counters
+        self._relays = False
+        self._requests = Buckets(*REQUESTS)
+        self._dial_backs = Buckets(*DIAL_BACKS)
+
+    def attach(self, link: Link, *, control: bool) -> None:
+        """Start to handle paths on a new link, if both sides can. `control` is false for a link
+        that carries blobs.
+        """
+        own = self._credentials.describe()
+        if features.PATHS not in own.features or features.PATHS not in link.channel.hello.features:
+            return
+        self._relays = own.relays
+        link.on_path = partial(self._answer, link)
+        if control:
+            link.on_note = partial(self._hear, link)
+            self.routes.add(link)
+        if (
+            link.channel.path.way is Way.RELAYED
+            and self._credentials.identity.id < link.channel.peer
+        ):
+            self._nursery().start_soon(self._lead, link)
+
+    async def _lead(self, link: Link) -> None:
+        await self._direct.lead(link)
+        self._moved(link)
+
+    def _moved(self, link: Link) -> None:
+        if self.routes.links.get(link.channel.peer) is link:
+            self.routes.add(link)
+
+    # ---- asking ----
+
+    def relays_to(self, peer: PeerId) -> list[PeerId]:
+        """Return the neighbours that offer to relay to `peer`, best first."""
+        return self.routes.relays_to(peer)
+
+    async def open_through(self, relay: PeerId, peer: PeerId) -> tuple[HalfCloseableStream, Path]:
+        """Return a circuit to `peer`, and its path. Raises OSError or TransportError."""
+        link = self._neighbour(relay)
+        ticket = self._credentials.entropy(messages.TICKET_BYTES)
+        async with self.tickets.expect(relay, ticket) as meeting:
+            with trio.move_on_after(CONNECT_S):
+                await link.request(codec.encode(messages.OpenCircuit(ticket, peer)), PATH_REQUEST)
+                return await self._leg(link, meeting)
+        raise TimeoutError(f"no answer within {CONNECT_S:g} s")
+
+    async def _leg(self, link: Link, meeting: Meeting) -> tuple[HalfCloseableStream, Path]:
+        leg = await open_leg(self._dialler, link, meeting)
+        return leg.unwrap(), leg.path._replace(way=Way.RELAYED, relay=meeting.peer)
+
+    async def dial_back(self, peer: PeerId, port: int) -> messages.DialledBack:
+        """Ask a neighbour to dial this machine at `port`, and return its report.
+
+        The neighbour needs up to `CONNECT_S`, and the caller must set a timeout. Raises
+        TransportError.
+        """
+        request = codec.encode(messages.DialBack(port))
+        try:
+            answer = await self._neighbour(peer).request(request, PATH_REQUEST)
+            return codec.decode(answer, messages.DialledBack)
+        except codec.CodecError as error:
+            raise RemoteError("garbled", str(error)) from error
+
+    def _neighbour(self, peer: PeerId) -> Link:
+        link = self.routes.neighbour(peer)
+        if link is None:
+            raise PeerUnreachable(peer, "there is no direct connection to it")
+        return link
+
+    def seen_hosts(self) -> list[str]:
+        """Return the addresses from which most connected members see this machine."""
+        seen = (parse_address(link.channel.hello.seen) for link in self.routes.links.values())
+        hosts = Counter(address[0] for address in seen if address is not None)
+        own = {link.channel.path.local_host for link in self.routes.links.values()}
+        return [host for host, _ in hosts.most_common() if host not in own][:SEEN_HOSTS_MAX]
+
+    # ---- answering ----
+
+    def _hear(self, link: Link, data: bytes) -> None:
+        """Handle a note. Raises ChannelClosed if it is malformed."""
+        try:
+            note: messages.Note = codec.decode(data, messages.Note)  # type: ignore[arg-type]
+        except codec.CodecError as error:
+            self._counters["malformed"] += 1
+            raise ChannelClosed("the other end sent a malformed note about paths") from error
+        if isinstance(note, messages.Neighbours):
+            self.routes.hear(link, note)
+        else:
+            self.datagrams.hear(link, note)
+
+    async def _answer(self, link: Link, data: bytes) -> bytes:
+        """Return the answer to a request. Raises RemoteError."""
+        peer = link.channel.peer
+        try:
+            request: messages.Request = codec.decode(data, messages.Request)  # type: ignore[arg-type]
+        except codec.CodecError as error:
+            self._counters["malformed"] += 1
+            raise RemoteError("garbled", str(error)) from error
+        limit = self._dial_backs if isinstance(request, messages.DialBack) else self._requests
+        if not limit.allows(peer, trio.current_time()):
+            self._counters["throttled"] += 1
+            raise RemoteError("busy", "the peer has had too many such requests: try again later")
+        if isinstance(request, messages.GoDirect):
+            moved = partial(self._moved, link)
+            return codec.encode(await self._direct.follow(self._nursery(), link, request, moved))
+        if self.routes.neighbour(peer) is not link:
+            raise RemoteError("refused", "this request needs a direct control connection")
+        if isinstance(request, messages.DialBack):
+            return codec.encode(await self._dial_back(link, request.port))
+        if isinstance(request, messages.IncomingCircuit):
+            meeting = self.tickets.expect(peer, request.ticket)
+            self._nursery().start_soon(self._serve_circuit, link, meeting)
+            return b""
+        target = self.routes.neighbour(PeerId(request.target))
+        if not self._relays:
+            raise RemoteError("refused", "that machine does not relay")
+        if target is None or target is link:
+            raise RemoteError("unreachable", "the relay is not connected to the peer")
+        self.relay.open(self._nursery(), link, target, request.ticket)
+        return b""
+
+    async def _serve_circuit(self, link: Link, meeting: Meeting) -> None:
+        """Open this peer's leg of an incoming circuit, and serve the member at its other end."""
+        async with meeting:
+            with trio.move_on_after(CONNECT_S + HANDSHAKE_S), suppress(OSError, TransportError):
+                await self._welcome(*await self._leg(link, meeting))
+
+    async def _dial_back(self, link: Link, port: int) -> messages.DialledBack:
+        address, error = (link.channel.path.address[0], port), ""
+        try:
+            await (await self._dialler.open(address, KNOCK, link.channel.peer)).aclose()
+        except (OSError, HandshakeError) as failure:
+            error = brief(failure)[:200]
+        return messages.DialledBack(address, error)
