@@ -185,7 +185,7 @@ def test_address_book_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     book.learn_from(SimpleNamespace(hello=hello, path=Path(Way.ACCEPTED, ("10.1.1.1", 50_000))))
     # The peer reported the useless host 0.0.0.0, so the host that it connected from is used.
     assert book.get(hello.id) == [("10.1.1.1", 4743)]
-    book.learn_from(hello, ("10.1.1.1", 4744), dialled=True)
+    book.learn_from(SimpleNamespace(hello=hello, path=Path(Way.DIALLED, ("10.1.1.1", 4744))))
     assert book.get(hello.id) == [("10.1.1.1", 4744), ("10.1.1.1", 4743)]
 
 
