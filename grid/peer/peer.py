@@ -68,6 +68,7 @@ from grid.peer.members.profile import Profile, count_slots
 from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
 from grid.peer.network import locations
+from grid.peer.network.links import Links
 from grid.peer.network.relays import Relays
 from grid.peer.network.tunnel import MeshTunnel
 from grid.peer.policy.access import Access
@@ -175,6 +176,7 @@ class Peer:
     router: MessageRouter
     jobs: JobRegistry
     mesh: Mesh
+    links: Links
     services: Services
     replicas: ReplicaManager
     access: Access
@@ -224,6 +226,7 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 overseer = Overseer(nursery)
                 node = await self._listen(nursery, membership, bootstrap)
+                self.links = Links(self.mesh, node)
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(
@@ -506,6 +509,7 @@ class Peer:
             helper.over,
             self.stop.cancel,
         )
+        self.links.name = members.name
 
         # Route connection events and other peers' messages to the parts.
         def up(peer: PeerId, hello: Hello) -> None:
@@ -572,7 +576,7 @@ class Peer:
         submissions = Submissions(
             membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners
         )
-        releases = Releases(node, mesh, self._profile, presence, members.directory, overseer)
+        releases = Releases(node, mesh, self._profile, presence, members.name, overseer)
         releases.start()
         on_grid = GridCommands(
             membership.grid,
@@ -606,6 +610,7 @@ class Peer:
         relays = Relays(self._network, mesh, node)
         for run in (helper.run, gossip.run, presence.run, relays.run, self._maintain):
             overseer.keep(run)
+        overseer.keep(self.links.run)
         overseer.keep(locations.publish, node, mesh, relays)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(

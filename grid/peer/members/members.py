@@ -120,6 +120,13 @@ class Members:
         self.sync.tell(peer)
         self.directory.met(hello)
 
+    def name(self, peer: PeerId) -> str:
+        """Return a machine's name, even if it hasn't been seen lately, or the start of its id."""
+        if (name := self.presence.name(peer)) != peer.hex()[:8]:
+            return name
+        known = self.directory.machines().items()
+        return next((each.name for key, each in known if peer_id(key) == peer and each.name), name)
+
     # ---- revocations ----
 
     def _changed(self) -> None:

@@ -18,7 +18,7 @@ asks that machine's user to update. There is no other way to show that user a me
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 import grid
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId
 from dht.core.messages import Count
 from dht.node import Contact, Unanswered
 from grid.ipc import release
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from dht.node import Node
     from dht.supervision import Overseer
     from grid.peer.control import Call, Handler
-    from grid.peer.members.directory import Directory
     from grid.peer.members.presence import Presence
     from grid.peer.members.profile import Profile
     from grid.transport.mesh import Mesh
@@ -96,7 +95,7 @@ class Releases:
     mesh: Mesh
     profile: Profile
     presence: Presence
-    directory: Directory
+    name: Callable[[PeerId], str]
     overseer: Overseer
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
@@ -124,7 +123,7 @@ class Releases:
             found = rows.setdefault(peer, {"id": peer.hex(), "address": ""} | row(""))
             found |= {"state": INCOMPATIBLE, "protocol": protocol, "slots": {"total": 0, "busy": 0}}
             if found["name"] in ("", peer.hex()[:8]):
-                found["name"] = self._name(peer)
+                found["name"] = self.name(peer)
         own |= {"features": list(features.SUPPORTED), "protocol": PROTOCOL_VERSION}
         for peer, found in rows.items():
             if hello := self.mesh.hello(peer):
@@ -172,21 +171,6 @@ class Releases:
 
     # ---- machines that can't talk to this one ----
 
-    def _name(self, peer: PeerId) -> str:
-        """Return a machine's name. If the machine hasn't been seen lately, look it up in the saved
-        list of members.
-        """
-        if (name := self.presence.name(peer)) != peer.hex()[:8]:
-            return name
-        return next(
-            (
-                each.name
-                for key, each in self.directory.machines().items()
-                if peer_id(key) == peer and each.name
-            ),
-            name,
-        )
-
     def _dial_failed(self, peer: PeerId, protocol: int) -> None:
         if _is_due(self._members_reported, peer, MEMBERS_REPORTED_MAX):
             self.overseer.start_soon(self._report_member, peer, protocol)
@@ -197,7 +181,7 @@ class Releases:
                 self.presence.met(
                     peer, read_any_info(await self.node.ask_info(contact, ASK_S))["name"]
                 )
-        self.presence.tell(_cannot_talk(self._name(peer), protocol))
+        self.presence.tell(_cannot_talk(self.name(peer), protocol))
 
     def _call_failed(self, host: str, protocol: int) -> None:
         """Log an incoming connection that uses another protocol version.
