@@ -41,15 +41,17 @@ def parse_address(text: str) -> Address | None:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def parse_address_option(text: str) -> Address | None:
-    """Parse "HOST:PORT", "[IPV6]:PORT", "HOST" or ":PORT" as a user typed it.
+def parse_address_option(text: str, default_port: int = DEFAULT_PORT) -> Address | None:
+    """Parse "HOST:PORT", "[IPV6]:PORT", "HOST", "[IPV6]" or ":PORT" as a user typed it.
 
-    The host defaults to "0.0.0.0" and the port to `DEFAULT_PORT`. Return None if `text` is invalid.
+    The host defaults to "::", which means every IPv4 and IPv6 address. Return None if `text` is
+    invalid.
     """
-    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.%\w]+)\]|([^:\[\]\s/]*))(?::(\d{1,5}))?", text.strip())
-    if match is None or not text.strip():
+    text = text.strip()
+    match = re.fullmatch(r"(?:\[([0-9a-fA-F:.%\w]+)\]|([^:\[\]\s/]*))(?::(\d{1,5}))?", text)
+    if match is None or not text:
         return None
-    port = int(match[3]) if match[3] else DEFAULT_PORT
+    port = int(match[3]) if match[3] else default_port
     if port > PORT_MAX:
         return None
-    return match[1] or match[2] or "0.0.0.0", port
+    return match[1] or match[2] or "::", port

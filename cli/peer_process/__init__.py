@@ -1,5 +1,7 @@
 """Starts the peer, which is the grid's daemon on this machine, and prepares its home (data folder).
 
+- `join_options.py` checks the options of `grid join`.
+- `foreground.py` runs the peer in this process, and `background.py` runs it for `--detach`.
 - `spawn.py` starts a peer as a background process.
 - `service.py` installs a peer as a systemd service.
 - `local.py` runs a temporary grid of several peers on this machine.

@@ -29,7 +29,8 @@ from typing import Any
 
 import msgspec
 
-from dht.address import DEFAULT_PORT, parse_address_option
+from dht.address import DEFAULT_PORT, UNSPECIFIED, format_address, parse_address_option
+from dht.address import parse_address as parse_offered_address
 from grid.ipc import units
 from grid.ipc.control_client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
@@ -82,9 +83,27 @@ def parse_address(text: str) -> tuple[str, int]:
     """Return (host, port) of "HOST:PORT", "[V6]:PORT", "HOST" or ":PORT". Raises ConfigError."""
     address = parse_address_option(text)
     if address is None:
-        hint = "write HOST:PORT, such as 0.0.0.0:4743 or 127.0.0.1:0"
+        hint = "write HOST:PORT, such as 10.0.0.5:4743, [2001:db8::5]:4743 or :4743"
         raise ConfigError("usage", f"{text!r} is not an address", hint)
     return address
+
+
+def parse_advertised(text: str, listening_port: int) -> tuple[str, int]:
+    """Return (host, port) of a value of `--advertise`. A bare host gets `listening_port`.
+
+    Raises ConfigError unless another machine could connect to such an address.
+    """
+    address = parse_address_option(text, listening_port)
+    if address is not None and address[0] in UNSPECIFIED:
+        problem = "names no particular host"
+    elif address is not None and address[1] == 0:
+        problem = "has port 0, to which no machine can connect"
+    elif address is None or parse_offered_address(format_address(address)) is None:
+        problem = "is not an address"
+    else:
+        return address
+    hint = "write the address that others should dial, such as example.org or [2001:db8::5]:4743"
+    raise ConfigError("usage", f"--advertise {text!r} {problem}", hint)
 
 
 # ---- settings ----
@@ -101,8 +120,8 @@ class JoinOptions:
     invite: str | None = field(default=None, repr=False)
     listen: str | None = None
     """The address to listen on, as HOST:PORT."""
-    advertise: str | None = None
-    """The address at which other peers reach this one, as HOST:PORT."""
+    advertised: tuple[str, ...] | None = None
+    """Further addresses at which other peers reach this one, each as HOST or HOST:PORT."""
     slots: int | None = None
     memory_bytes: int | None = None
     scratch_bytes: int | None = None
@@ -141,7 +160,7 @@ SAVED = (
     "processes",
     "cores",
     "listen",
-    "advertise",
+    "advertised",
     "slots",
     "memory_bytes",
     "storage_bytes",
@@ -424,6 +443,11 @@ def _decode_object(data: bytes) -> dict[str, Any]:
 def _decode_settings(data: bytes) -> dict[str, Any]:
     """Return saved settings. Raises ValueError if they are not JSON, or one has the wrong type."""
     saved = _decode_object(data)
+    # Releases up to 0.2.0 saved one address under "advertise". They didn't check that it could be
+    # dialled, and a bare host meant the default port.
+    if single := msgspec.convert(saved.pop("advertise", None), str | None):
+        with contextlib.suppress(ConfigError):
+            saved["advertised"] = [format_address(parse_advertised(single, DEFAULT_PORT))]
     msgspec.convert({name: saved[name] for name in SAVED if name in saved}, JoinOptions)
     return saved
 

@@ -321,7 +321,7 @@ class Peer:
                 membership=membership,
                 network=self._network,
                 address=address,
-                advertise=parse_address(options.advertise) if options.advertise else None,
+                advertise=next(iter(self._profile.advertised()), None),
                 rng=self._rng,
                 clock=machine.wall_s,
                 state_path=self._home.contacts,

@@ -73,7 +73,8 @@ def test_what_is_no_duration(text: str) -> None:
         ("127.0.0.1:0", ("127.0.0.1", 0)),
         ("host.lan:4743", ("host.lan", 4743)),
         ("host", ("host", 4743)),
-        (":5000", ("0.0.0.0", 5000)),
+        (":5000", ("::", 5000)),
+        ("[2001:db8::1]", ("2001:db8::1", 4743)),
         ("[::1]:5000", ("::1", 5000)),
     ],
 )
@@ -178,7 +179,7 @@ def test_lock_names_the_holder_and_dies_with_it(tmp_path: Path) -> None:
 def test_settings_saved_and_beaten(tmp_path: Path) -> None:
     home = Home.open(tmp_path / "h", create=True)
     bare = home.settle(JoinOptions(), save=False)
-    assert bare.listen == "0.0.0.0:4743"
+    assert bare.listen == "[::]:4743"
     assert bare.slots == capacity.cpus()
     assert bare.name
     assert bare.tags == ()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.commands.join import raise_descriptor_limit
+from cli.peer_process.foreground import raise_descriptor_limit
 from dht.core.invite import Invite
 from tests import PATIENCE_S
 from tests.cli.conftest import Grid, error_line

@@ -26,7 +26,7 @@ from dht.core.messages import Count
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from dht.node import Node, Unanswered
-from grid.peer.home import JoinOptions
+from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
 from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, features
@@ -81,6 +81,10 @@ class Profile:
         """The best address at which other peers may reach this one, as HOST:PORT."""
         return self.addresses()[0]
 
+    def advertised(self) -> list[Address]:
+        """Return the addresses that the user gave with `--advertise`."""
+        return [parse_advertised(text, self.listening[1]) for text in self.options.advertised or ()]
+
     def addresses(self) -> tuple[str, ...]:
         """Return each HOST:PORT at which other peers may reach this one, best first.
 
@@ -94,7 +98,7 @@ class Profile:
                 "127.0.0.1"
             ]
         found = [format_address((each, port)) for each in (own[0], *self.seen_hosts(), *own[1:])]
-        advertised = [self.options.advertise] if self.options.advertise else []
+        advertised = map(format_address, self.advertised())
         return tuple(dict.fromkeys([*advertised, *found]))[:ADDRESSES_OFFERED_MAX]
 
     def hello(self) -> HelloInfo:

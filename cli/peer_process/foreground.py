@@ -1,0 +1,249 @@
+"""Runs the peer in the process of `grid join`, and prints its events.
+
+A terminal shows the peer's log above a live overview of the grid. A peer that was started with
+`--detach` or `--service` runs this code too, in its own process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import logging
+import resource
+import sys
+import time
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from cli.display.console import StdoutClosed, console, is_terminal, size
+from cli.display.overview import news_line, overview
+from cli.display.peer_log import LogHandler
+from grid.ipc.control_client import ControlError
+from grid.peer.home import Home, JoinOptions
+from grid.storage import trees
+
+if TYPE_CHECKING:
+    import trio
+
+
+DESCRIPTORS = 8192
+"""The limit on open files that the peer asks for. It leaves room for the largest allowed number of
+connections to other peers, and for several descriptors for each child process.
+"""
+YOUNG_OBJECTS_MAX = 7_000
+"""The garbage collector runs after this many new objects, ten times Python's default. A job's
+records live as long as the job. Frequent collections would therefore free none of them, and would
+only stall the peer.
+"""
+POLL_INTERVAL_S = 1.0
+FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
+LOG_LINES_LEAST = 6
+"""The number of terminal lines above the overview that are reserved for the peer's log."""
+
+
+def announce(ready: Mapping[str, Any], how: str = "") -> None:
+    """Print the peer's address, and the command with which the next machine can join."""
+    console.say(f"Serving at {ready.get('address', '')}{how}")
+    if ready.get("warning"):
+        console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
+    if ready.get("invite"):
+        console.say("On the next machine, paste:", "dim")
+        console.data(f"grid join - <<<{ready['invite']}")
+
+
+class Report:
+    """Prints the events of a running peer. An instance is the callback for those events.
+
+    The join command for the next machine is printed to stdout. Log entries go to stderr with a
+    timestamp. If `live` is true, an overview of the grid stays on the screen below the log entries.
+    """
+
+    def __init__(self, live: bool) -> None:
+        self._live = live
+
+    def __call__(self, event: Mapping[str, Any]) -> None:
+        # The command that started a background peer exits after reading the first line of stdout,
+        # so later writes to stdout may fail.
+        with contextlib.suppress(StdoutClosed):
+            self._report(event)
+
+    def _report(self, event: Mapping[str, Any]) -> None:
+        if event.get("event") == "ready":
+            if console.json:
+                console.record(event)
+            else:
+                announce(event)
+        elif event.get("event") == "invite" and not console.json:
+            console.say("That invite was used. On the next machine, paste:", "dim")
+            console.data(f"grid join - <<<{event['invite']}")
+        elif event.get("text"):
+            first, *others = str(event["text"]).splitlines()
+            console.say_line(news_line(time.time(), first))
+            if others and (console.debug or not self._live):
+                # Further lines are indented, so that they can't be mistaken for separate log
+                # entries.
+                console.say("\n".join(f"  {line}" for line in others))
+
+    async def poll(self, home: Home) -> None:
+        """Ask the peer for the grid's status every second, and redraw the overview."""
+        import trio
+
+        from dht.supervision import contained
+        from grid.ipc.control_client import Client
+
+        def ask() -> Any:
+            with Client.open(home.path) as client:
+                return client.call("status")
+
+        while self._live:
+            # The request fails while the peer is starting or stopping.
+            with contained("the view of the grid"), contextlib.suppress(ControlError):
+                found = await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+                width, height = size()
+                console.live(
+                    [
+                        [],
+                        *overview(
+                            found,
+                            width - 1,
+                            max(height - LOG_LINES_LEAST, 8),
+                            news=False,
+                            footer=FOOTER,
+                        ),
+                    ]
+                )
+            await trio.sleep(POLL_INTERVAL_S)
+
+    def close(self, may_continue: bool) -> None:
+        """Remove the overview. If `may_continue` is true, tell the user how to rejoin."""
+        if self._live:
+            console.live([])
+        if self._live and may_continue:
+            console.say("This machine has stopped helping. To continue: grid join")
+
+
+def run_peer(home: Home, options: JoinOptions, *, invites: bool) -> None:
+    """Run the peer in this process until it stops.
+
+    Invites are printed only if `invites` is true. It is false for a systemd service, whose output
+    goes to a journal that other users may be able to read.
+    """
+    import trio
+
+    live = not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout)
+    report = Report(live)
+    settled = home.settle(options, save=False)
+
+    def on_event(event: Mapping[str, Any]) -> None:
+        if event.get("event") == "ready" and not options.throwaway:
+            # Save the options for the next start only when the peer is ready. That way, options
+            # that make the start fail are never saved.
+            home.settle(options)
+        if not invites:
+            event = {key: value for key, value in event.items() if key != "invite"}
+        if event.get("event") != "invite" or invites:
+            report(event)
+
+    logger = logging.getLogger()
+    handler = LogHandler(report)
+    logger.addHandler(handler)
+    logger.setLevel(handler.level)
+    raise_descriptor_limit()
+    try:
+        trio.run(functools.partial(_run, home, settled, report, on_event))
+    except BaseException as error:
+        leaf = _leaf(error)
+        if console.debug or leaf is error:
+            raise
+        raise leaf from None
+    finally:
+        logger.removeHandler(handler)
+        report.close(may_continue=not home.out.exists())
+        if options.throwaway:
+            trees.remove(home.path)
+
+
+def raise_descriptor_limit() -> None:
+    """Raise the soft limit on open files. The usual 1,024 is too low for a job on many machines."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = DESCRIPTORS if hard == resource.RLIM_INFINITY else min(DESCRIPTORS, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) -> None:
+    import trio
+
+    from grid.peer.peer import serve
+
+    gc.freeze()  # Modules are never freed, so collections need not look at them.
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_stop_on_signal, nursery.cancel_scope)
+        nursery.start_soon(report.poll, home)
+        if options.throwaway:
+            nursery.start_soon(_stop_at_end_of_input, nursery.cancel_scope)
+        await serve(options, on_event)
+        nursery.cancel_scope.cancel()
+
+
+async def _stop_on_signal(scope: trio.CancelScope) -> None:
+    """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
+
+    The previous signal handlers are restored after the first signal, so a second signal interrupts
+    the shutdown.
+    """
+    import signal
+
+    import trio
+
+    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+        async for _ in signals:
+            scope.cancel()
+            return
+
+
+async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
+    """Cancel `scope` when stdin is closed.
+
+    `grid submit --local` starts a temporary peer. This function stops that peer when the command
+    exits.
+    """
+    import os
+
+    import trio
+
+    async with trio.lowlevel.FdStream(os.dup(0)) as stream:
+        with contextlib.suppress(OSError, trio.BrokenResourceError):
+            while await stream.receive_some():
+                pass
+    scope.cancel()
+
+
+def _leaf(error: BaseException) -> BaseException:
+    """Extract the error to report from trio's nested exception groups.
+
+    A failure to bind the port is converted into a ControlError with advice.
+    """
+    import errno
+
+    # Prefer a ControlError, because it has a message for the user.
+    while isinstance(error, BaseExceptionGroup):
+        error = next(
+            (each for each in error.exceptions if isinstance(each, ControlError)),
+            error.exceptions[0],
+        )
+    numbers = (errno.EADDRINUSE, errno.EACCES, errno.EADDRNOTAVAIL)
+    if isinstance(error, OSError) and error.errno in numbers and error.filename is None:
+        what = {
+            errno.EADDRINUSE: "the port is taken",
+            errno.EACCES: "this user is not allowed to use the port",
+        }
+        message = what.get(error.errno, "the address to listen on does not belong to this machine")
+        return ControlError(
+            "listen",
+            message,
+            "choose another address with: --listen HOST:PORT (port 0 picks a free port)",
+        )
+    return error

@@ -1,0 +1,129 @@
+"""Checks the values of the options of `grid join`, and turns options back into a command line.
+
+Each `checked_` function raises an error for the user if the value is invalid.
+"""
+
+from __future__ import annotations
+
+import time
+
+from cli.errors import UsageError
+from dht.address import DEFAULT_PORT
+from grid.ipc.control_client import ControlError
+from grid.peer.home import (
+    JoinOptions,
+    parse_address,
+    parse_advertised,
+    parse_duration,
+    parse_size,
+)
+
+ADVERTISED_MAX = 4
+"""The limit on advertised addresses. It leaves room for the machine's own in the list that a peer
+offers to others.
+"""
+
+
+def checked_invite(text: str | None) -> str | None:
+    if text is None:
+        return None
+    from dht.core.invite import Invite, InviteError
+
+    try:
+        invite = Invite.decode(text)
+    except InviteError as error:
+        message, _, hint = str(error).partition(": ")
+        raise UsageError(message, hint) from None
+    try:
+        invite.check(time.time())
+    except InviteError as error:
+        message, _, hint = str(error).partition(": ")
+        raise ControlError("invite-expired", message, hint) from None
+    return text
+
+
+def checked_address(text: str | None) -> str | None:
+    if text is not None:
+        parse_address(text)
+    return text
+
+
+def checked_advertised(texts: list[str]) -> tuple[str, ...]:
+    """Return the addresses of `--advertise`. An empty text stands for no address."""
+    given = tuple(dict.fromkeys(text.strip() for text in texts if text.strip()))
+    for text in given:
+        parse_advertised(text, DEFAULT_PORT)
+    if len(given) > ADVERTISED_MAX:
+        raise UsageError(
+            f"--advertise was given {len(given)} addresses, and the limit is {ADVERTISED_MAX}",
+            "leave out this machine's own addresses, which it offers anyway",
+        )
+    return given
+
+
+def checked_size_or_zero(text: str | None) -> int | None:
+    return 0 if text == "0" else parse_size(text) if text else None
+
+
+def checked_shares(texts: list[str]) -> tuple[str, ...]:
+    from grid.peer.policy.shares import parse_shares
+
+    return parse_shares(texts)
+
+
+def checked_keep(text: str) -> float:
+    """Parse `--keep` into seconds, and require a unit.
+
+    Other options read a bare number as seconds. If `--keep` did so too, a user who typed 30 and
+    meant days would lose results after 30 seconds.
+    """
+    keep_s = parse_duration(text)
+    if text.strip()[-1].isdigit():
+        raise UsageError(
+            f"--keep {text} has no unit", f"for days, type: grid join --keep {text.strip()}d"
+        )
+    return keep_s
+
+
+def checked_name(text: str | None) -> str | None:
+    if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
+        raise UsageError("a machine's name must have 1 to 64 printable characters", "")
+    return text
+
+
+def as_arguments(options: JoinOptions) -> list[str]:
+    """Convert `options` back into command-line arguments for the background process.
+
+    The invite is replaced by "-" and must be sent on stdin, because other users can see arguments
+    with `ps`.
+    """
+    values = {
+        "--listen": options.listen,
+        "--slots": options.slots,
+        "--name": options.name,
+        "--scratch": options.scratch_bytes,
+        "--processes": options.processes,
+        "--cores": options.cores,
+        "--memory": options.memory_bytes,
+        "--storage": options.storage_bytes,
+        "--relay-rate": options.relay_bytes_per_s,
+        "--keep": None if options.keep_s is None else f"{options.keep_s:f}s",
+    }
+    lists = {
+        "--tag": options.tags,
+        "--trust": options.trust,
+        # An empty text clears the list that the home has saved.
+        "--share": ("",) if options.shares == () else options.shares,
+        "--advertise": ("",) if options.advertised == () else options.advertised,
+    }
+    switches = {
+        ("--no-work", "--work"): options.no_work,
+        ("--discovery", "--no-discovery"): options.discovery,
+        ("--allow-network", "--no-network"): options.allow_network,
+        ("--relay", "--no-relay"): options.relay,
+    }
+    pairs = [(option, str(value)) for option, value in values.items() if value is not None]
+    pairs += [(option, value) for option, given in lists.items() for value in given or ()]
+    words = [word for pair in pairs for word in pair]
+    words += [on if value else off for (on, off), value in switches.items() if value is not None]
+    return [*words, "-"] if options.invite else words
