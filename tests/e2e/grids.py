@@ -92,8 +92,12 @@ class Peer:
     # ---- life ----
 
     def start(self, *words: str, slots: int = 1, listen: str = "127.0.0.1:0") -> Peer:
-        """Run `grid join`, and wait until the peer is ready."""
-        command = [*self.wrapper, *PROGRAM, "join", "--json", "--listen", listen]
+        """Run `grid join`, and wait until the peer is ready.
+
+        An empty `listen` leaves the address to the peer. Use that only in a network namespace.
+        """
+        command = [*self.wrapper, *PROGRAM, "join", "--json"]
+        command += ["--listen", listen] if listen else []
         command += ["--slots", str(slots), "--name", self.home.name, *self._grid.options, *words]
         command += ["--trust", "all"] if self.trusts_all else []
         self.process = self._command(command, log=self.log)

@@ -1,0 +1,1 @@
+"""Tests of real peers behind NATs and firewalls. `lab.py` builds the networks."""
