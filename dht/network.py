@@ -16,6 +16,7 @@ from __future__ import annotations
 import abc
 import contextlib
 import errno
+import functools
 import socket as stdlib_socket
 from collections import deque
 from typing import Protocol
@@ -109,11 +110,20 @@ class Network(abc.ABC):
         return True
 
 
+@functools.singledispatch
 def local_address(stream: HalfCloseableStream) -> Address:
-    """Return the address of this end of `stream`, or ("", 0) if it has none."""
+    """Return the address of this end of `stream`, or ("", 0) if it has none.
+
+    Each implementation of `Network` registers its own type of stream.
+    """
+    return "", 0
+
+
+@local_address.register
+def _local_address_of_socket(stream: trio.SocketStream) -> Address:
     try:
-        return _address(stream.socket.getsockname())  # type: ignore[attr-defined]
-    except (AttributeError, OSError):
+        return _address(stream.socket.getsockname())
+    except OSError:
         return "", 0
 
 

@@ -6,6 +6,16 @@
   sending. The same seed therefore repeats the same run.
 - Streams behave like TCP connections (see `simulations.doubles.streams`).
 - Every queue is bounded.
+
+All hosts start on one flat network, which stands for the internet once there are sites. A host's
+name identifies it in every method here, and is also its address until it moves.
+
+    world.add_site("home", ["a", "b"])               # a and b are behind the NAT "home".
+    world.add_site("hotel", keeps_ports=False)       # A simultaneous open fails here.
+    world.add_site("cloud", ["vm"]).forwarded[4743] = ("vm", 4743)
+    world.host("c").firewalled = True                # c lets nothing in, even from its own LAN.
+    world.host("d").has_udp = False
+    world.move("a", "hotel")                         # a's address becomes "a.hotel".
 """
 
 from __future__ import annotations
@@ -16,7 +26,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import trio
@@ -24,6 +34,7 @@ from trio.abc import HalfCloseableStream
 
 from dht.core.datagram import DATAGRAM_BYTES_MAX
 from dht.network import Address, Network
+from simulations.doubles.sites import Flow, FlowTable, Ports, Site
 from simulations.doubles.streams import MemoryStream, stream_pair
 
 DATAGRAMS_QUEUED_MAX = 4_096
@@ -35,7 +46,12 @@ CONNECT_TIMEOUT_S = 127.0
 """The time for which Linux tries to connect to a host that doesn't answer."""
 REORDER_DELAY_FACTOR = 10.0
 """A reordered datagram is delayed by up to this multiple of the link's latency."""
-FIRST_FREE_PORT = 40_000
+SYN_AGAIN_S = 1.0
+"""The pause before a dropped request for a connection is repeated. It doubles each time."""
+EVERY_ADDRESS = "::"
+"""A socket that is bound to this host reports it as its address, as a real one does. A socket with
+any other host reports its host's current address.
+"""
 
 
 @dataclass(frozen=True)
@@ -65,6 +81,9 @@ class MemoryNetwork:
         self._links: dict[tuple[str, str], Link] = {}
         self._cut: dict[tuple[str, str], None] = {}
         self._hosts: dict[str, MemoryHost] = {}
+        self._residents: dict[str, dict[Site | None, MemoryHost]] = {}
+        """The host with each address in each site. An address stays here after its host leaves."""
+        self.sites: dict[str, Site] = {}
         self.changed = trio.Event()
 
     def host(self, name: str) -> MemoryHost:
@@ -73,7 +92,58 @@ class MemoryNetwork:
         """
         if name not in self._hosts:
             self._hosts[name] = MemoryHost(self, name)
+            self._residents.setdefault(name, {})[None] = self._hosts[name]
         return self._hosts[name]
+
+    def add_site(self, name: str, hosts: Iterable[str] = (), *, keeps_ports: bool = True) -> Site:
+        """Create a private network behind a NAT, and put `hosts` there with their addresses."""
+        self.sites[name] = Site(name, keeps_ports)
+        for host in hosts:
+            self.move(host, name, self.host(host).address)
+        return self.sites[name]
+
+    def move(self, name: str, site: str | None, address: str = "") -> None:
+        """Move a host to a site, or out of all sites. Its open streams go silent at both ends.
+
+        The new address defaults to "NAME.SITE". Hosts in different sites may share an address.
+        """
+        host = self.host(name)
+        del self._residents[host.address][host.site]
+        host.site = None if site is None else self.sites[site]
+        host.address = address or (name if site is None else f"{name}.{site}")
+        self._residents.setdefault(host.address, {})[host.site] = host
+        for stream in host.streams.values():
+            stream.sever()
+        self._wake()
+
+    def resident(self, site: Site | None, address: str) -> MemoryHost | None:
+        """Return the host that has `address` within `site`, or outside all sites for None."""
+        return self._residents.get(address, {}).get(site)
+
+    def _depart(self, sender: MemoryHost, flow: Flow) -> Address:
+        """Take a packet out through its firewall and router, and return its source address."""
+        if sender.firewalled:
+            sender._solicited.put(flow, True)
+        if sender.site is None or sender.is_near(flow.remote[0]):
+            return sender.address, flow.port
+        return sender.site.leave(sender.name, flow)
+
+    def _destination(
+        self, sender: MemoryHost, flow: Flow, source: Address
+    ) -> tuple[MemoryHost, int] | None:
+        """Return the host and port that a departed packet reaches, or None if it is dropped."""
+        address, port = flow.remote
+        receiver = self.resident(sender.site, address) or self.resident(None, address)
+        site = self.sites.get(address)
+        if site is not None and site is not sender.site:
+            if (inside := site.enter(Flow(flow.protocol, port, source))) is None:
+                return None
+            receiver, port = self._hosts[inside[0]], inside[1]
+            if receiver.site is not site:
+                return None
+        if receiver is None or not receiver._lets_in(Flow(flow.protocol, port, source), sender):
+            return None
+        return receiver, port
 
     def set_link(self, a: str, b: str, *, one_way: bool = False, **options: float) -> None:
         """Set fields of the `Link` from `a` to `b`, and of the reverse link unless `one_way`."""
@@ -158,8 +228,14 @@ class MemoryNetwork:
         return link.latency_s + (self._rng.random() * link.jitter_s if link.jitter_s else 0.0)
 
     def _send_datagram(self, source: Address, data: bytes, target: Address) -> None:
-        a, b = source[0], target[0]
-        if b not in self._hosts or self.is_cut(a, b):
+        """Send a datagram. `source` has the name of its host, and not the address."""
+        sender, flow = self._hosts[source[0]], Flow("udp", source[1], target)
+        source = self._depart(sender, flow)
+        if (found := self._destination(sender, flow, source)) is None:
+            return
+        far, port = found
+        a, b = sender.name, far.name
+        if self.is_cut(a, b) or not (sender.has_udp and far.has_udp):
             return
         link = self.link(a, b)
         copies = 1
@@ -171,13 +247,21 @@ class MemoryNetwork:
             delay_s = self.delay_s(a, b)
             if link.reorder and self._rng.random() < link.reorder:
                 delay_s += self._rng.random() * REORDER_DELAY_FACTOR * link.latency_s
-            receiver = self._hosts[b]._datagram_sockets.get(target[1])
+            receiver = far._datagram_sockets.get(port)
             if receiver is not None:
                 receiver._arrive(trio.current_time() + delay_s, data, source)
 
 
 def _names(hosts: str | Iterable[str]) -> list[str]:
     return [hosts] if isinstance(hosts, str) else list(hosts)
+
+
+@dataclass
+class _Connecting:
+    """A socket that is trying to connect. A simultaneous open can complete it from outside."""
+
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    stream: MemoryStream | None = None
 
 
 class MemoryHost(Network):
@@ -188,7 +272,14 @@ class MemoryHost(Network):
         self.name = name
         self.dead = False
         self.silent = False
-        self._next_port = FIRST_FREE_PORT
+        self.address = name
+        self.site: Site | None = None
+        self.firewalled = False
+        """True if the host drops every packet that is not an answer to one of its own."""
+        self.has_udp = True
+        self._solicited: FlowTable[Flow, bool] = FlowTable()
+        self._connecting: dict[Flow, _Connecting] = {}
+        self._ports = Ports()
         self._datagram_sockets: dict[int, MemoryDatagramSocket] = {}
         self._listeners: dict[int, MemoryListener] = {}
         self.streams: dict[int, MemoryStream] = {}
@@ -204,49 +295,96 @@ class MemoryHost(Network):
         return port or self._free_port()
 
     def _free_port(self) -> int:
-        self._next_port += 1
-        return self._next_port
+        return (self.site.ports if self.site else self._ports).take()
+
+    def _bound(self, host: str, port: int) -> Address:
+        return host if host == EVERY_ADDRESS else self.address, port
+
+    def _lets_in(self, flow: Flow, sender: MemoryHost) -> bool:
+        return not self.firewalled or sender is self or bool(self._solicited.get(flow))
+
+    def own_hosts(self) -> list[str]:
+        return [self.address]
+
+    def is_near(self, host: str) -> bool:
+        return self.world.resident(self.site, host) is not None
 
     async def open_datagram(self, address: Address) -> MemoryDatagramSocket:
         await trio.lowlevel.checkpoint()
         port = self._port(address[1], self._datagram_sockets)
-        self._datagram_sockets[port] = MemoryDatagramSocket(self, (self.name, port))
+        self._datagram_sockets[port] = MemoryDatagramSocket(self, self._bound(address[0], port))
         return self._datagram_sockets[port]
 
     async def listen_stream(self, address: Address) -> MemoryListener:
         await trio.lowlevel.checkpoint()
         port = self._port(address[1], self._listeners)
-        self._listeners[port] = MemoryListener(self, (self.name, port))
+        self._listeners[port] = MemoryListener(self, self._bound(address[0], port))
         return self._listeners[port]
 
     async def open_stream(self, address: Address) -> HalfCloseableStream:
-        world, (name, port) = self.world, address
+        return await self.open_stream_from(0, address)
+
+    async def open_stream_from(self, port: int, address: Address) -> HalfCloseableStream:
         if self.dead:
             raise OSError(errno.ENETDOWN, f"{self.name} is down")
-        if name not in world._hosts:
-            raise OSError(errno.EHOSTUNREACH, f"no host {name}")
+        if address[0] not in self.world._residents and address[0] not in self.world.sites:
+            raise OSError(errno.EHOSTUNREACH, f"no host {address[0]}")
+        flow = Flow("tcp", port or self._free_port(), address)
+        if flow in self._connecting:
+            raise OSError(errno.EADDRNOTAVAIL, f"port {port} is already connecting to {address}")
+        socket = self._connecting[flow] = _Connecting()
+        socket.scope.deadline = trio.current_time() + CONNECT_TIMEOUT_S
         try:
-            with trio.fail_after(CONNECT_TIMEOUT_S):
-                await world._until_open(self.name, name)
-                await trio.sleep(world.delay_s(self.name, name))
-                await world._until_open(name, self.name)
-                far = world._hosts[name]
-                listener = far._listeners.get(port)
-                if listener is None or listener._is_full():
-                    await trio.sleep(world.delay_s(name, self.name))
-                    raise ConnectionRefusedError(
-                        errno.ECONNREFUSED, f"nothing listens at {name}:{port}"
-                    )
-                near_end, far_end = stream_pair(self, far, self._free_port(), port)
-                listener._arrive(far_end, (self.name, near_end.port))
-                try:
-                    await trio.sleep(world.delay_s(name, self.name))
-                except BaseException:
-                    near_end.shut(reset=True)
-                    raise
-        except trio.TooSlowError:
-            raise TimeoutError(errno.ETIMEDOUT, f"{name}:{port} does not answer") from None
-        return near_end
+            with socket.scope:
+                await self._connect(flow, socket)
+        except BaseException:
+            if socket.stream is not None:
+                socket.stream.shut(reset=True)
+            raise
+        finally:
+            del self._connecting[flow]
+        if socket.stream is None:
+            raise TimeoutError(errno.ETIMEDOUT, f"{address[0]}:{address[1]} does not answer")
+        return socket.stream
+
+    async def _connect(self, flow: Flow, socket: _Connecting) -> None:
+        """Run TCP's handshake, and set `socket.stream`. Raises ConnectionRefusedError."""
+        world = self.world
+        source, far, port = await self._send_syn(flow)
+        listener = far._listeners.get(port)
+        opposite = far._connecting.get(Flow("tcp", port, source))
+        if socket.stream is not None:  # The other side's packet has arrived in the same instant.
+            return
+        if opposite is not None and opposite.stream is None:
+            socket.stream, opposite.stream = stream_pair(self, far, flow.port, port)
+            opposite.scope.cancel()
+        elif listener is not None and not listener._is_full():
+            socket.stream, far_end = stream_pair(self, far, flow.port, port)
+            listener._arrive(far_end, source)
+        await trio.sleep(world.delay_s(far.name, self.name))
+        if socket.stream is None:
+            raise ConnectionRefusedError(
+                errno.ECONNREFUSED, f"nothing listens at {flow.remote[0]}:{flow.remote[1]}"
+            )
+
+    async def _send_syn(self, flow: Flow) -> tuple[Address, MemoryHost, int]:
+        """Ask for a connection until the request gets through. Return the address from which it
+        seems to come, and the host and port that it has reached.
+        """
+        world, pause_s = self.world, SYN_AGAIN_S
+        while True:
+            source = world._depart(self, flow)
+            if (found := world._destination(self, flow, source)) is not None:
+                far, port = found
+                await world._until_open(self.name, far.name)
+                await trio.sleep(world.delay_s(self.name, far.name))
+                await world._until_open(far.name, self.name)
+                # Either host may have moved in the meantime.
+                source = world._depart(self, flow)
+                if world._destination(self, flow, source) == found:
+                    return source, far, port
+            await trio.sleep(pause_s)
+            pause_s *= 2
 
     def _die(self, silent: bool) -> None:
         self.dead, self.silent = True, silent
@@ -277,7 +415,7 @@ class MemoryDatagramSocket:
             raise AssertionError(
                 f"a datagram of {len(data)} B exceeds the limit of {DATAGRAM_BYTES_MAX} B"
             )
-        self._host.world._send_datagram(self.address, data, address)
+        self._host.world._send_datagram((self._host.name, self.address[1]), data, address)
 
     def _arrive(self, at_s: float, data: bytes, source: Address) -> None:
         if len(self._queue) < DATAGRAMS_QUEUED_MAX:

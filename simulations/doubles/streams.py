@@ -5,6 +5,7 @@
   dies, the other end gets a reset (`trio.BrokenResourceError`) instead. As on Linux, data that
   arrived before a reset can still be read.
 - A cut link causes no error. Data that is sent over it arrives once the link is restored.
+- The streams of a host that moves to another network are severed, which is a cut that never ends.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import Protocol
 
 import trio
 from trio.abc import HalfCloseableStream
+
+from dht.network import Address, local_address
 
 STREAM_BUFFER_BYTES = 256 << 10
 """The most bytes in transit in one direction of a stream. Beyond that, the sender waits."""
@@ -42,6 +45,7 @@ class Host(Protocol):
     """The part of a simulated machine that its streams use."""
 
     name: str
+    address: str
     streams: dict[int, MemoryStream]
 
     @property
@@ -60,12 +64,16 @@ class Pipe:
         self.eof_at_s: float | None = None
         self.reset_at_s: float | None = None
         self.dead = False  # the receiving end was shut: nothing is read any more
+        self.severed = False
         self.changed = trio.Event()
         self.reader: trio.CancelScope | None = None  # the receiver's sleep until the next arrival
 
     def wake(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+
+    def is_cut(self) -> bool:
+        return self.severed or self.world.is_cut(self.source, self.target)
 
     def arrival_s(self, size: int = 0) -> float:
         sent_s = self.world.send_s(self.source, self.target, self.number, size)
@@ -76,7 +84,7 @@ class Pipe:
     def is_reset(self) -> bool:
         if self.reset_at_s is None or self.reset_at_s > trio.current_time():
             return False
-        return not self.world.is_cut(self.source, self.target)
+        return not self.is_cut()
 
     def next_event_s(self) -> float:
         """Return when the receiver should check again, or infinity if the link is cut."""
@@ -100,7 +108,7 @@ class MemoryStream(HalfCloseableStream):
     """One end of a stream in memory."""
 
     def __init__(self, host: Host, port: int, inbound: Pipe, outbound: Pipe) -> None:
-        self.port = port
+        self.address: Address = (host.address, port)
         self._host = host
         self._in = inbound
         self._out = outbound
@@ -138,7 +146,7 @@ class MemoryStream(HalfCloseableStream):
             self._sending = False
 
     def _push(self, data: bytes) -> None:
-        if self._out.dead and self._out.world.is_cut(self._out.source, self._out.target):
+        if self._out.dead and self._out.is_cut():
             # The data is never acknowledged, so it stays in the buffer.
             self._out.waiting_bytes += len(data)
         # The other end is closed, so it answers the data with a reset.
@@ -191,7 +199,7 @@ class MemoryStream(HalfCloseableStream):
     def _pull(self, max_bytes: int) -> bytes | None:
         """Return the bytes that have arrived, None if there are none yet, or b"" at EOF."""
         pipe, now_s = self._in, trio.current_time()
-        if pipe.world.is_cut(pipe.source, pipe.target):
+        if pipe.is_cut():
             return None
         if not pipe.chunks or pipe.chunks[0][0] > now_s:
             return (
@@ -212,7 +220,7 @@ class MemoryStream(HalfCloseableStream):
 
     async def _wait_input(self) -> None:
         pipe = self._in
-        if pipe.world.is_cut(pipe.source, pipe.target):
+        if pipe.is_cut():
             # Wait until the link is restored or the state of this end changes.
             async with trio.open_nursery() as nursery:
                 for event in (pipe.world.changed, pipe.changed):
@@ -246,13 +254,24 @@ class MemoryStream(HalfCloseableStream):
         # Data that is still in transit will arrive after the close, and cause a reset then.
         late = bool(self._in.chunks) and not reset
         self._in.chunks.clear()
-        if not silent:
+        if not (silent or self._out.severed):
             if not reset and self._out.eof_at_s is None:
                 self._out.eof_at_s = self._out.arrival_s()
             if reset or late:
                 self._out.reset_at_s = self._out.arrival_s()
         self._in.wake()
         self._out.wake()
+
+    def sever(self) -> None:
+        """Let nothing more pass in either direction, without telling either end."""
+        for pipe in (self._in, self._out):
+            pipe.severed, pipe.reset_at_s = True, None
+            pipe.wake()
+
+
+@local_address.register
+def _local_address(stream: MemoryStream) -> Address:
+    return stream.address
 
 
 async def _first_of(event: trio.Event, scope: trio.CancelScope) -> None:
