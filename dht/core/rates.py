@@ -58,5 +58,8 @@ def source_of(host: str) -> str:
     """
     if ":" not in host:
         return host
-    address = ipaddress.IPv6Address(host)
+    try:
+        address = ipaddress.IPv6Address(host)
+    except ValueError:  # A host that this peer has dialled is spelled as another member chose.
+        return host
     return str(address.ipv4_mapped or address.packed[:8].hex())

@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Protocol
 
@@ -213,6 +214,19 @@ class _Race:
         self._ended = trio.Event()
 
 
+@asynccontextmanager
+async def _racing(authenticated: Callable[[Hello], None]) -> AsyncIterator[_Race]:
+    """Run a race. If it is cancelled just as an attempt wins, close the winner's connection."""
+    try:
+        async with trio.open_nursery() as nursery:
+            race = _Race(nursery, authenticated)
+            yield race
+    except BaseException:
+        if race.channel is not None:
+            await race.channel.aclose()
+        raise
+
+
 class Dialler:
     """Opens secure channels to peers."""
 
@@ -270,8 +284,11 @@ class Dialler:
             initiate, credentials=self._credentials, purpose=purpose, expected=peer, ticket=ticket
         )
         given = list(addresses)
-        # Another machine may have one of our own addresses, such as that of Docker's bridge.
-        tried: set[object] = {*map(parse_address, self._credentials.describe().addresses)}
+        # Another machine may have one of our own addresses, such as that of Docker's bridge. We
+        # don't skip an address at which members claim to see us, or a lie could hide any peer.
+        own_hosts = self._network.own_hosts()
+        offered = map(parse_address, self._credentials.describe().addresses)
+        tried: set[object] = {each for each in offered if each and each[0] in own_hosts}
         began_s = relayed_s = trio.current_time()
         may_look_up = not ticket
 
@@ -294,8 +311,7 @@ class Dialler:
                         return label, partial(relays.open_through, relay, peer)
             return None
 
-        async with trio.open_nursery() as nursery:
-            race = _Race(nursery, authenticated)
+        async with _racing(authenticated) as race:
             while not race.decided:
                 if len(race.errors) + len(race.running) < ATTEMPTS_MAX and (
                     found := next_attempt()

@@ -35,6 +35,7 @@ from trio.abc import HalfCloseableStream
 from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, MembershipError
+from dht.core.rates import Buckets
 from dht.network import Address, Network
 from dht.supervision import Overseer, contained
 from grid.protocol import codec
@@ -88,6 +89,10 @@ in the DHT.
 REVERSE_AFTER_S: Final = 0.25
 """The head start of this peer's dial for a blob connection, before the other peer is asked to dial
 as well.
+"""
+REVERSE_DIALS: Final = (1.0, 10)
+"""The limit on one member's requests to be dialled for blobs, as (per second, burst size). Each
+starts a race over addresses of that member's choice, and uses this peer's allowance at its relays.
 """
 
 
@@ -151,6 +156,7 @@ class Mesh:
         self._remotes: dict[PeerId, Remote] = {}
         self._book = AddressBook(self._remotes.__contains__)
         self._dialler = Dialler(network, self.credentials, locate, self._book)
+        self._reverse_dials = Buckets(*REVERSE_DIALS)
         self._nursery: Overseer | None = None
         self._links: dict[Link, None] = {}
         """All running links, including those for blobs."""
@@ -495,6 +501,8 @@ class Mesh:
             return self.twins.answer_report(remote, message)
         if kind != DIAL_ME:
             return await self._service.answer(remote.id, message)
+        if not self._reverse_dials.allows(remote.id, trio.current_time()):
+            raise RemoteError("busy", "the peer has had too many such requests: try again later")
         try:
             await self._dial_for_blobs(remote)
         except PeerUnreachable as error:
@@ -642,13 +650,13 @@ class Mesh:
 
         If this side's dial takes long or fails, the other peer is asked over the control connection
         to dial as well. The first connection is used, and the other attempt is left to finish:
-        cancelling it could break a connection that the other peer has just begun to use.
+        cancelling it could break a connection that the other peer has just begun to use. Attempts
+        thus outlive their callers, and a later caller waits for them instead of starting more.
         """
-        attempts = 0
         why = "no connection for blobs could be made in either direction"
 
         async def attempt(reverse: bool) -> None:
-            nonlocal attempts, why
+            nonlocal why
             try:
                 if not reverse:
                     await self._dial_for_blobs(remote)
@@ -659,16 +667,16 @@ class Mesh:
                 if remote.link is None and isinstance(error, PeerUnreachable):
                     why = error.why
             finally:
-                attempts -= 1
+                remote.blob_attempts.remove(reverse)
                 remote.blobs_changed.unpark_all()
 
         async with remote.blobs_lock:
             for reverse, patience_s in ((False, REVERSE_AFTER_S), (True, math.inf)):
-                if remote.usable_blobs is None:
-                    attempts += 1
+                if remote.usable_blobs is None and reverse not in remote.blob_attempts:
                     self.running.start_soon(attempt, reverse)
+                    remote.blob_attempts.add(reverse)
                 with trio.move_on_after(patience_s):
-                    while attempts and remote.usable_blobs is None:
+                    while remote.blob_attempts and remote.usable_blobs is None:
                         await remote.blobs_changed.park()
             if (link := remote.usable_blobs) is None:
                 raise PeerUnreachable(remote.id, why)

@@ -107,7 +107,11 @@ class Reception:
         try:
             channel = await self._handshake(stream, path)
             if channel is not None:
-                await self._decide(channel, began)
+                try:
+                    await self._decide(channel, began)
+                except BaseException:  # A relayed or punched stream's task may be cancelled.
+                    await channel.aclose()
+                    raise
         except (HandshakeError, ChannelClosed, PeerUnreachable) as error:
             self._counters[type(error).__name__] += 1
             log.debug("connection from %s: %s", format_address(remote), error)

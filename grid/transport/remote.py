@@ -67,6 +67,8 @@ class Remote:
         self.blob_links: deque[Link] = deque()
         """All links for blobs, oldest first. `blobs` is the link that new reads use."""
         self.blobs_lock = trio.Lock()
+        self.blob_attempts: set[bool] = set()
+        """The running attempts at a link for blobs: False for our dial, True for the reverse."""
         self.blobs_changed = trio.lowlevel.ParkingLot()
         """The trio tasks that wait for a link for blobs, or for an attempt at one to end."""
         self.reads = trio.Semaphore(BLOB_READS_MAX)
@@ -85,6 +87,7 @@ class Remote:
             or self.kept
             or self.unreported_links
             or self.blobs_lock.locked()
+            or self.blob_attempts
         )
 
     @property

@@ -22,7 +22,7 @@ from dht.core.records import VALUE_BYTES_MAX, RecordError
 from grid.protocol import codec
 from grid.transport.dialling import ADDRESSES_OFFERED_MAX
 from grid.transport.errors import TransportError
-from grid.transport.paths.messages import Endpoint
+from grid.transport.paths.messages import Endpoint, is_endpoint
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -51,6 +51,13 @@ class Location(codec.Struct, frozen=True):
         tuple[tuple[codec.Bytes20, Endpoint], ...], msgspec.Meta(max_length=RELAYS_MAX)
     ]
 
+    def checked(self) -> Location:
+        """Return this location without the addresses that fail `is_endpoint`."""
+        return Location(
+            tuple(filter(is_endpoint, self.addresses)),
+            tuple((relay, address) for relay, address in self.relays if is_endpoint(address)),
+        )
+
 
 async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
     """Keep this peer's record up to date, until cancelled.
@@ -64,7 +71,7 @@ async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:
         location = Location(
             tuple(address for address in offered if address)[:ADDRESSES_OFFERED_MAX],
             tuple((peer, path.address) for peer in relays.chosen if (path := mesh.path(peer))),
-        )
+        ).checked()
         value = codec.encode(location)
         is_needed = published or location.relays or len(location.addresses) > 1
         is_due = value != published or trio.current_time() > renew_at_s
@@ -108,5 +115,5 @@ async def _look_up(node: Node, peer: PeerId) -> Location:
     for record in await node.lookup(peer, KIND) if len(peer) == ID_BYTES else ():
         if peer_id(record.issuer) == peer:
             with suppress(codec.CodecError):
-                return codec.decode(record.value, Location)
+                return codec.decode(record.value, Location).checked()
     return Location((), ())

@@ -28,7 +28,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import Address, parse_address
-from dht.core.messages import HOST_CHARS_MAX
+from dht.core.rates import Buckets
 from dht.network import Network, local_address
 from dht.supervision import Nursery
 from grid.protocol import codec
@@ -38,7 +38,13 @@ from grid.transport.errors import RemoteError, TransportError
 from grid.transport.frames import PATH_REQUEST
 from grid.transport.hello import KNOCK, TICKET, Credentials
 from grid.transport.link import Link
-from grid.transport.paths.messages import ENDPOINTS_MAX, TICKET_BYTES, GoDirect, GoingDirect
+from grid.transport.paths.messages import (
+    ENDPOINTS_MAX,
+    TICKET_BYTES,
+    GoDirect,
+    GoingDirect,
+    is_endpoint,
+)
 from grid.transport.paths.routes import Routes
 from grid.transport.paths.tickets import Meeting, Tickets
 
@@ -58,6 +64,11 @@ PUNCH_AGAIN_S: Final = 0.25
 RETRY_S_MIN: Final = 5.0
 RETRY_S_MAX: Final = 600.0
 """The pause between two attempts starts at `RETRY_S_MIN`, and quadruples up to this limit."""
+ATTEMPTS: Final = (0.1, 10)
+"""The limit on attempts with one member, as (per second, burst size). In an attempt, this peer
+connects to addresses of that member's choice. The limit covers all of the member's links, because
+it can open new ones at will.
+"""
 CHOSEN: Final = b"chosen"
 """The record with which the leader marks the connection that it has picked."""
 _FAILURES: Final = (OSError, TransportError, codec.CodecError)
@@ -92,6 +103,7 @@ class DirectPaths:
         self._routes = routes
         self._welcome = welcome
         self._following: dict[Link, None] = {}
+        self._attempts = Buckets(*ATTEMPTS)
 
     # ---- the leader's side ----
 
@@ -109,6 +121,7 @@ class DirectPaths:
             pause_s = min(4 * pause_s, RETRY_S_MAX)
 
     async def _attempt(self, link: Link) -> None:
+        self._count_attempt(link)
         port = await self._map_port()
         ticket = self._credentials.entropy(TICKET_BYTES)
         async with self._tickets.expect(link.channel.peer, ticket) as meeting:
@@ -136,8 +149,9 @@ class DirectPaths:
             with trio.fail_after(ATTEMPT_S):
                 async with trio.open_nursery() as nursery:
                     self._start(nursery, meeting, port, answer.endpoints, punch_at_s, identify)
-                    channel = await meeting.take()
+                    await meeting.wait()
                     nursery.cancel_scope.cancel()
+            channel = await meeting.take()
         try:
             await channel.send(CHOSEN)
         except BaseException:
@@ -156,6 +170,7 @@ class DirectPaths:
         """
         if link.channel.path.way is not Way.RELAYED or link in self._following:
             raise RemoteError("refused", "the connection is direct, or is already being moved")
+        self._count_attempt(link)
         began_s = trio.current_time()
         self._following[link] = None
         try:
@@ -202,6 +217,10 @@ class DirectPaths:
 
     # ---- both sides ----
 
+    def _count_attempt(self, link: Link) -> None:
+        if not self._attempts.allows(link.channel.peer, trio.current_time()):
+            raise RemoteError("busy", "there were too many attempts to move: try again later")
+
     def _start(
         self,
         nursery: trio.Nursery,
@@ -231,7 +250,7 @@ class DirectPaths:
                 await handshake(stream, Path(Way.PUNCHED, endpoint, local_address(stream)[0]))
 
         nursery.start_soon(dial)
-        for endpoint in theirs if port.number else ():
+        for endpoint in filter(is_endpoint, theirs) if port.number else ():
             nursery.start_soon(punch, endpoint)
 
     async def _map_port(self) -> _Port:
@@ -256,6 +275,6 @@ class DirectPaths:
             await channel.aclose()
             found = [parse_address(channel.hello.seen)]
             found += [(host, number) for host in self._network.own_hosts()]
-            usable = [each for each in found if each and 0 < len(each[0]) <= HOST_CHARS_MAX]
+            usable = [each for each in found if each and is_endpoint(each)]
             return _Port(number, tuple(dict.fromkeys(usable))[:ENDPOINTS_MAX])
         return _Port()

@@ -10,8 +10,9 @@ from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
+from dht.address import Address, format_address, parse_address
 from dht.core.datagram import DATAGRAM_BYTES_MAX
-from dht.core.messages import Host, Port
+from dht.core.messages import HOST_CHARS_MAX, Host, Port
 from grid.protocol.codec import Bytes20, Bytes32, Struct
 from grid.transport.limits import CONNECTIONS_MAX
 
@@ -23,6 +24,16 @@ Ticket: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=TICKET_BYTES, max_l
 Endpoint: TypeAlias = tuple[Host, Port]
 Endpoints: TypeAlias = Annotated[tuple[Endpoint, ...], msgspec.Meta(max_length=ENDPOINTS_MAX)]
 DatagramBytes: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=DATAGRAM_BYTES_MAX)]
+
+
+def is_endpoint(address: Address) -> bool:
+    """Return whether `address` fits into an `Endpoint`, and has a host that could be a real one.
+
+    Addresses come from other members. A peer checks them before it uses them, and before it passes
+    them on: one that is too long would make this peer's own message malformed.
+    """
+    fits = 0 < len(address[0]) <= HOST_CHARS_MAX
+    return fits and parse_address(format_address(address)) == address
 
 
 class OpenCircuit(Struct, tag=1, frozen=True):

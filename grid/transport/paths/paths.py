@@ -144,7 +144,7 @@ class Paths:
     def seen_hosts(self) -> list[str]:
         """Return the addresses from which most connected members see this machine."""
         seen = (parse_address(link.channel.hello.seen) for link in self.routes.links.values())
-        hosts = Counter(address[0] for address in seen if address is not None)
+        hosts = Counter(each[0] for each in seen if each and messages.is_endpoint(each))
         own = {link.channel.path.local_host for link in self.routes.links.values()}
         return [host for host, _ in hosts.most_common() if host not in own][:SEEN_HOSTS_MAX]
 

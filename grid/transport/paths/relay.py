@@ -8,7 +8,8 @@ whichever end also dialled their control connection. That direction is known to 
 - The bytes are encrypted from end to end. A relay learns who talks to whom, when and how much.
 - A circuit holds at most `CHUNK_BYTES` in each direction. If the receiver is slow, the relay stops
   reading, and TCP slows down the sender.
-- The number of circuits is limited, in total and for each member that asks.
+- The number of circuits is limited, in total and for each member that asks. So is the rate of new
+  circuits from one member to another.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.core.identity import PeerId
+from dht.core.rates import Buckets
 from dht.supervision import Nursery
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel, Way
@@ -44,6 +46,11 @@ CIRCUITS_MAX: Final = 1_024
 CIRCUITS_OF_MEMBER_MAX: Final = 256
 """The maximum number of circuits that one member has asked for. It needs up to two for each other
 machine: one for messages, and one for blobs.
+"""
+CIRCUITS_OF_PAIR: Final = (2.0, 16)
+"""The limit on new circuits from one member to another, as (per second, burst size). A target can't
+tell who asked for a circuit, and counts it against the relay. Without this limit, one member could
+use up the relay's allowance there, and shut out all others.
 """
 CHUNK_BYTES: Final = 128 << 10
 SILENT_S: Final = 30.0
@@ -111,6 +118,7 @@ class Relay:
         self._tickets = tickets
         self._bandwidth = Bandwidth(bytes_per_s)
         self._circuits: dict[_Circuit, None] = {}
+        self._pairs = Buckets(*CIRCUITS_OF_PAIR)
 
     def __len__(self) -> int:
         return len(self._circuits)
@@ -119,7 +127,9 @@ class Relay:
         """Start a circuit between two neighbours. Raises RemoteError if there is no room."""
         circuit = _Circuit(caller.channel.hello, target.channel.hello)
         own = sum(each.caller.public == circuit.caller.public for each in self._circuits)
-        if own >= CIRCUITS_OF_MEMBER_MAX or len(self._circuits) >= CIRCUITS_MAX:
+        is_full = own >= CIRCUITS_OF_MEMBER_MAX or len(self._circuits) >= CIRCUITS_MAX
+        pair = caller.channel.peer, target.channel.peer
+        if is_full or not self._pairs.allows(pair, trio.current_time()):
             raise RemoteError("busy", "the relay carries too many connections: try again later")
         near = self._tickets.expect(caller.channel.peer, ticket)
         self._circuits[circuit] = None

@@ -17,16 +17,21 @@ import trio
 
 from dht.address import Address
 from dht.core.identity import PeerId, peer_id
-from dht.core.messages import HOST_CHARS_MAX
+from dht.core.rates import Buckets
 from grid.protocol import codec
 from grid.transport.dialling import likely_address
 from grid.transport.frames import PATH_NOTE, Frame
 from grid.transport.limits import CONNECTIONS_MAX
 from grid.transport.link import Link
-from grid.transport.paths.messages import Neighbours
+from grid.transport.paths.messages import Neighbours, is_endpoint
 
 BATCH_S: Final = 0.1
 """Changes are collected for this long, so that a burst of connections causes a single message."""
+REPORTED: Final = (2.0, 128)
+"""The number of one neighbour's entries that this peer acts on at once, as (per second, burst
+size). Each makes it contact an address of that neighbour's choice. Further entries still serve as
+routes.
+"""
 
 
 class Member(NamedTuple):
@@ -43,6 +48,7 @@ class Routes:
         """`found` is called for a member whenever a new route to it appears."""
         self.links: dict[PeerId, Link] = {}
         self._found = found
+        self._reported = Buckets(*REPORTED)
         self._beyond: dict[PeerId, dict[PeerId, Member]] = {}
         """The neighbours of each neighbour."""
         self._announced: dict[PeerId, Member] = {}
@@ -113,9 +119,11 @@ class Routes:
         for gone in change.removed:
             members.pop(PeerId(gone), None)
         for key, address in change.added[: CONNECTIONS_MAX - len(members)]:
-            peer = peer_id(key)
-            members[peer] = Member(key, address)
-            self._found(peer, members[peer])
+            if is_endpoint(address):
+                peer = peer_id(key)
+                members[peer] = Member(key, address)
+                if self._reported.allows(sender, trio.current_time()):
+                    self._found(peer, members[peer])
         self._heard.unpark_all()
 
     async def heard_from(self, neighbour: PeerId) -> None:
@@ -153,6 +161,6 @@ class Routes:
 
 def _member_at(link: Link) -> Member | None:
     address = likely_address(link.channel)
-    if address is None or not 0 < len(address[0]) <= HOST_CHARS_MAX:
+    if address is None or not is_endpoint(address):
         return None
     return Member(link.channel.hello.public, address)

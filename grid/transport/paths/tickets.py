@@ -51,10 +51,14 @@ class Meeting:
         self._channels.append(channel)
         self._arrived.unpark()
 
-    async def take(self) -> SecureChannel:
-        """Wait for the next connection. The caller must close it."""
+    async def wait(self) -> None:
+        """Wait until `take` would return at once."""
         while not self._channels:
             await self._arrived.park()
+
+    async def take(self) -> SecureChannel:
+        """Wait for the next connection. The caller must close it."""
+        await self.wait()
         return self._channels.popleft()
 
     async def __aenter__(self) -> Meeting:
