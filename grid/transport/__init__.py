@@ -13,6 +13,6 @@ addresses by their ids.
 - `outgoing.py` queues messages for senders that cannot wait.
 - `meter.py` measures the speed of file transfers, and `compression.py` compresses the data if the
   link is slow.
-- `join.py` gets a certificate for a new machine that has an invite.
+- `join/` gets a certificate for a new machine that has an invite.
 - `errors.py` and `limits.py` define the exceptions and the limits.
 """

@@ -149,7 +149,7 @@ def likely_address(channel: SecureChannel) -> Address | None:
     return path.address[0], named[1]
 
 
-class _Race:
+class Race:
     """Concurrent attempts to connect to one peer, of which at most one completes its handshake."""
 
     def __init__(self, nursery: trio.Nursery, authenticated: Callable[[Hello], None]) -> None:
@@ -215,11 +215,11 @@ class _Race:
 
 
 @asynccontextmanager
-async def _racing(authenticated: Callable[[Hello], None]) -> AsyncIterator[_Race]:
+async def _racing(authenticated: Callable[[Hello], None]) -> AsyncIterator[Race]:
     """Run a race. If it is cancelled just as an attempt wins, close the winner's connection."""
     try:
         async with trio.open_nursery() as nursery:
-            race = _Race(nursery, authenticated)
+            race = Race(nursery, authenticated)
             yield race
     except BaseException:
         if race.channel is not None:

@@ -348,9 +348,9 @@ class Mesh:
                 return hello
         return None
 
-    async def welcome(self, stream: HalfCloseableStream, path: Path) -> None:
-        """Serve `stream` as if it had arrived at this peer's port."""
-        await self._reception.welcome(stream, path)
+    async def admit(self, stream: HalfCloseableStream, path: Path) -> Hello:
+        """Admit a joining machine on a stream that this peer has opened (see `Reception.admit`)."""
+        return await self._reception.admit(stream, path)
 
     def keep_relays(self, relays: Sequence[PeerId]) -> None:
         """Stay connected to `relays`, in place of those of the previous call."""

@@ -28,14 +28,16 @@ from dht.supervision import Overseer
 from grid.protocol import codec
 from grid.transport.channel import Path, SecureChannel, Way, respond
 from grid.transport.errors import (
+    BrokenOff,
     ChannelClosed,
     HandshakeError,
     NotAMember,
     PeerUnreachable,
+    Refused,
     RemoteError,
     VersionMismatch,
 )
-from grid.transport.hello import BLOBS, JOIN, KNOCK, PEER, TICKET, Code, Credentials, Verdict
+from grid.transport.hello import BLOBS, JOIN, KNOCK, PEER, TICKET, Code, Credentials, Hello, Verdict
 from grid.transport.limits import ADMIT_S, HALF_OPEN_MAX, HANDSHAKE_S, JOINS_MAX
 from grid.transport.pacing import Pacing
 from grid.transport.service import Service
@@ -118,6 +120,25 @@ class Reception:
             if isinstance(error, VersionMismatch):
                 self._incompatible(remote[0], error.theirs)
 
+    async def admit(self, stream: HalfCloseableStream, path: Path) -> Hello:
+        """Serve a joining machine that this peer has dialled, and return its hello.
+
+        Raises Refused if it is not admitted, and another HandshakeError if the connection fails.
+        The stream is closed in any case.
+        """
+        channel = await respond(stream, self._credentials, path=path)
+        try:
+            if channel.hello.purpose != JOIN or not channel.hello.invite:
+                raise Refused(Code.REFUSED, "it has presented no invite")
+            verdict = await self._admit(channel)
+        except ChannelClosed as error:
+            raise BrokenOff("the other end closed the connection before the answer") from error
+        finally:
+            await channel.aclose()
+        if verdict.code != Code.OK:
+            raise Refused(verdict.code, verdict.text)
+        return channel.hello
+
     async def _handshake(self, stream: HalfCloseableStream, path: Path) -> SecureChannel | None:
         """Return the channel, or None if the handshake was aborted to make room for a newer one."""
         source = source_of(path.address[0])
@@ -168,14 +189,13 @@ class Reception:
             await self._send_and_close(channel, verdict)
             self._counters[f"verdict_{verdict.code}"] += 1
 
-    async def _admit(self, channel: SecureChannel) -> None:
-        """Send a joining machine its certificate or the reason for refusing it."""
+    async def _admit(self, channel: SecureChannel) -> Verdict:
+        """Send a joining machine its certificate or the reason for refusing it, and return that."""
         if self._joins >= JOINS_MAX:
             self._counters["joins_refused"] += 1
-            return await self._send_and_close(
-                channel,
-                Verdict(Code.FULL, "too many machines are joining through this peer: try again"),
-            )
+            full = Verdict(Code.FULL, "too many machines are joining through this peer: try again")
+            await self._send_and_close(channel, full)
+            return full
         self._joins += 1
         try:
             with trio.move_on_after(ADMIT_S - ADMIT_MARGIN_S) as scope:
@@ -185,7 +205,8 @@ class Reception:
                     Code.FULL, "the peer could not check this invite in time: try again"
                 )
             self._counters["joins" if verdict.code == Code.OK else "joins_refused"] += 1
-            return await self._send_and_close(channel, verdict)
+            await self._send_and_close(channel, verdict)
+            return verdict
         finally:
             self._joins -= 1
 

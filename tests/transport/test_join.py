@@ -13,6 +13,7 @@ from dht.core.invite import Invite, make_invite
 from dht.core.membership import Chain, Membership, MembershipError
 from dht.network import Address
 from grid.transport.channel import MAGIC, initiate
+from grid.transport.dialling import STAGGER_S
 from grid.transport.errors import JoinError, Refused, RemoteError
 from grid.transport.hello import JOIN, Credentials
 from grid.transport.join import join
@@ -40,7 +41,7 @@ async def test_joins_and_connects(clock: Any, world: World, grid: Grid) -> None:
         await one.mesh.connect(two.id)
         one.handler.admitter = admit_by(one.mesh._membership)
         invite = Invite.decode(invite_to(grid, one.address).encode())
-        membership, known = await join(world.network("new"), invite, JOINER, NOW_S)
+        membership, known, _ = await join(world.network("new"), invite, JOINER, NOW_S)
         assert membership.identity is JOINER
         assert membership.check(membership.chain, NOW_S).key == JOINER.public
         assert known == [one.address, two.address]
@@ -80,7 +81,7 @@ async def test_unknown_here_is_tried_elsewhere(clock: Any, world: World, grid: G
             )
         assert caught.value.code == "unknown"
         two.handler.admitter = admit_by(two.mesh._membership)
-        membership, _ = await join(
+        membership, *_ = await join(
             world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
         )
         assert membership.chain[-2].key == two.mesh._membership.identity.public
@@ -91,7 +92,7 @@ async def test_dead_addresses_are_passed_over(clock: Any, world: World, grid: Gr
         await two.stop()
         one.handler.admitter = admit_by(one.mesh._membership)
         invite = invite_to(grid, two.address, ("127.0.0.1", 1), one.address)
-        _, known = await join(world.network("new"), invite, JOINER, NOW_S)
+        _, known, _ = await join(world.network("new"), invite, JOINER, NOW_S)
         assert known[0] == one.address
 
 
@@ -103,12 +104,13 @@ async def test_nobody_answers(clock: Any, world: World, grid: Grid) -> None:
                 world.network("new"), invite_to(grid, one.address, ("127.0.0.1", 1)), JOINER, NOW_S
             )
         assert caught.value.code == "unreachable"
-        assert f"{one.address[0]}:{one.address[1]}, 127.0.0.1:1" in str(caught.value)
+        assert f"{one.address[0]}:{one.address[1]} " in str(caught.value)
+        assert "127.0.0.1:1 is an address of this machine itself" in str(caught.value)
         with pytest.raises(JoinError, match="names no address"):
             await join(world.network("new"), invite_to(grid), JOINER, NOW_S)
 
 
-async def test_silent_address_costs_seconds_not_minutes(
+async def test_silent_address_does_not_delay_a_live_one(
     autojump_clock: Any, memory_world: World, grid: Grid
 ) -> None:
     assert memory_world.memory is not None
@@ -119,7 +121,7 @@ async def test_silent_address_costs_seconds_not_minutes(
         await join(
             memory_world.network("new"), invite_to(grid, two.address, one.address), JOINER, NOW_S
         )
-        assert trio.current_time() - start < 6
+        assert trio.current_time() - start < 2 * STAGGER_S
 
 
 async def test_another_grid_answers(clock: Any, world: World, grid: Grid) -> None:
@@ -188,7 +190,7 @@ async def test_fault_and_hang_of_the_admitting_peer(
     autojump_clock: Any, memory_world: World, grid: Grid, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr("grid.transport.reception.JOINS_MAX", JOINS_MAX)
-    monkeypatch.setattr("grid.transport.join.JOIN_AGAIN_S", 0)
+    monkeypatch.setattr("grid.transport.join.applicant.JOIN_AGAIN_S", 0)
     async with peers(memory_world, grid, 1) as (one,):
 
         def fault(invite: bytes, key: bytes) -> Chain:

@@ -62,16 +62,12 @@ async def enrol(
         ]
     if invite is not None:
         try:
-            membership, known = await join(
-                network,
-                invite,
-                identity,
-                time.time(),
-                name=name,
-                keep=lambda roster: write_file(home.roster, roster.dump()),
+            membership, known, roster = await join(
+                network, invite, identity, time.time(), name=name
             )
         except JoinError as error:
             raise ControlError(error.code, str(error)) from None
+        write_file(home.roster, roster.dump())
     else:
         root, now_s = Identity.generate(), time.time()
         membership, known = Membership.found(identity, root, now_s), []

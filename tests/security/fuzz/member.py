@@ -49,7 +49,7 @@ class Member:
 async def member_beside(peer: Peer, invite: str, rng: random.Random) -> AsyncIterator[Member]:
     """Join the grid of `peer` with `invite`, and connect to `peer`."""
     network, handler, victim = RealNetwork(), Recorder(), PeerId(bytes.fromhex(peer.id))
-    membership, _ = await join(
+    membership, *_ = await join(
         network, Invite.decode(invite), Identity(rng.randbytes(32)), time.time()
     )
     mesh = Mesh(

@@ -1,0 +1,78 @@
+"""The member's side of `grid admit`: dialling a machine that waits to join.
+
+The member opens the connection, and then serves it as if the newcomer had opened it. The newcomer
+gets its certificate, closes its port, and starts its peer on the same port. It still can't dial the
+member, so the member connects a second time, now to that peer.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from dht.address import format_address
+from dht.network import Address, Network, local_address
+from grid.transport.channel import Path, Way
+from grid.transport.dialling import open_stream
+from grid.transport.errors import (
+    BrokenOff,
+    HandshakeError,
+    HandshakeTimeout,
+    JoinError,
+    Refused,
+    VersionMismatch,
+    WrongGrid,
+)
+from grid.transport.hello import Code, Hello
+from grid.transport.join.failures import describe
+from grid.transport.mesh import Mesh
+
+APPEAR_S: Final = 15.0
+"""An address is retried for this long, because the user may have typed `grid admit` first."""
+START_S: Final = 60.0
+"""The time that an admitted machine gets to start its peer. It usually needs a second or two."""
+PAUSE_S: Final = 0.25
+
+
+async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
+    """Admit the machine that waits at `address`, and return its hello. Raises JoinError.
+
+    If a member's peer is running there instead, connect to it and return its hello, which has a
+    chain. The machine may have joined by itself in the meantime.
+    """
+    where = format_address(address)
+    until_s = trio.current_time() + APPEAR_S
+    while True:
+        try:
+            stream = await open_stream(network, address)
+            return await mesh.admit(stream, Path(Way.DIALLED, address, local_address(stream)[0]))
+        except Refused as error:
+            if error.code != Code.FULL or trio.current_time() >= until_s:
+                text = f"the machine at {where} was not admitted: {error.text}"
+                raise JoinError(error.code, text) from error
+        except WrongGrid as error:
+            text = f"the machine at {where} waits with an invite to another grid"
+            raise JoinError("wrong-grid", text) from error
+        except VersionMismatch as error:
+            raise JoinError("version", f"the machine at {where} can't join: {error}") from error
+        except (OSError, HandshakeError) as error:
+            # A running peer waits for the other side to speak first, just as we did.
+            if isinstance(error, (BrokenOff, HandshakeTimeout)) and (
+                hello := await mesh.greet(address)
+            ):
+                return hello
+            if trio.current_time() >= until_s:
+                text = f"no machine waits to join there: {describe(address, error, network)}"
+                raise JoinError("unreachable", text) from error
+        await trio.sleep(PAUSE_S)
+
+
+async def connect_when_started(mesh: Mesh, newcomer: Hello, address: Address) -> bool:
+    """Connect to the peer of an admitted machine. Return False if it doesn't start in time."""
+    with trio.move_on_after(START_S):
+        while mesh.hello(newcomer.id) is None:
+            await trio.sleep(PAUSE_S)
+            await mesh.greet(address)
+        return True
+    return False
