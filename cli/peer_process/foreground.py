@@ -45,6 +45,8 @@ LOG_LINES_LEAST = 6
 def announce(ready: Mapping[str, Any], how: str = "") -> None:
     """Print the peer's address, and the command with which the next machine can join."""
     console.say(f"Serving at {ready.get('address', '')}{how}")
+    if ready.get("note"):
+        console.say(ready["note"])
     if ready.get("warning"):
         console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
     if ready.get("invite"):

@@ -86,6 +86,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
 
     from dht.network import RealNetwork
     from grid.peer.members.membership import enrol, identity_of
+    from grid.peer.network.listening import port_note
 
     # If the machine has no systemd user services, fail before anything is changed.
     _systemctl("show-environment")
@@ -109,7 +110,8 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
             "The service starts when you log in. To start it at boot: "
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
-    return _ready(home, unit, options.trust)
+    ready = _ready(home, unit, options.trust)
+    return ready | {"note": port_note(home.settle(options, save=False), home.last_port)}
 
 
 def remove(home: Home) -> bool:

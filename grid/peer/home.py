@@ -93,11 +93,15 @@ def parse_advertised(text: str, listening_port: int) -> tuple[str, int]:
 
     Raises ConfigError unless another machine could connect to such an address.
     """
+    from dht.core.messages import HOST_CHARS_MAX
+
     address = parse_address_option(text, listening_port)
     if address is not None and address[0] in UNSPECIFIED:
         problem = "names no particular host"
     elif address is not None and address[1] == 0:
         problem = "has port 0, to which no machine can connect"
+    elif address is not None and len(address[0]) > HOST_CHARS_MAX:
+        problem = f"has a host name of more than {HOST_CHARS_MAX} characters"
     elif address is None or parse_offered_address(format_address(address)) is None:
         problem = "is not an address"
     else:
@@ -120,6 +124,8 @@ class JoinOptions:
     invite: str | None = field(default=None, repr=False)
     listen: str | None = None
     """The address to listen on, as HOST:PORT."""
+    listen_is_default: bool = False
+    """True if `Home.settle` chose `listen`. The peer may then use another port if it is taken."""
     advertised: tuple[str, ...] | None = None
     """Further addresses at which other peers reach this one, each as HOST or HOST:PORT."""
     slots: int | None = None
@@ -360,7 +366,8 @@ class Home:
         if save and known != saved:
             write_file(self.settings, json.dumps(known, default=list).encode())
         known["tags"] = tuple(known.get("tags", ()))
-        known.setdefault("listen", f"[::]:{DEFAULT_PORT}")
+        if "listen" not in known:
+            known |= {"listen": f"[::]:{DEFAULT_PORT}", "listen_is_default": True}
         known.setdefault("slots", min(capacity.cpus(), known.get("cores") or capacity.cpus()))
         known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
         known.setdefault("no_work", False)
@@ -378,9 +385,7 @@ class Home:
 
     @property
     def last_port(self) -> int:
-        """The port that the system last chose for this peer, or 0 if unknown. The system chooses a
-        port when the peer listens on port 0.
-        """
+        """The port that this peer last used when it was free to choose one, or 0 if unknown."""
         try:
             number = int((self.path / "port").read_text("ascii")[:8])
         except (OSError, ValueError):

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import functools
 import logging
-import math
 import random
 import secrets
 import shutil
@@ -31,8 +30,6 @@ from typing import Any
 
 import trio
 
-from dht import invites
-from dht.address import format_address
 from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Chain, Membership
 from dht.discovery import Discovery
@@ -48,7 +45,7 @@ from grid.peer.aside_blobs import AsideBlobs
 from grid.peer.commands.file_commands import open_files, route_files
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
-from grid.peer.home import ConfigError, Home, JoinOptions, parse_address
+from grid.peer.home import Home, JoinOptions
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
@@ -69,8 +66,8 @@ from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
 from grid.peer.network import locations
 from grid.peer.network.links import Links
+from grid.peer.network.listening import listen, port_note
 from grid.peer.network.relays import Relays
-from grid.peer.network.tunnel import MeshTunnel
 from grid.peer.policy.access import Access
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
@@ -225,7 +222,16 @@ class Peer:
         with self.stop:
             async with trio.open_nursery() as nursery:
                 overseer = Overseer(nursery)
-                node = await self._listen(nursery, membership, bootstrap)
+                self.mesh, node = await listen(
+                    nursery,
+                    home,
+                    self._profile,
+                    self.router,
+                    bootstrap,
+                    self._network,
+                    machine,
+                    self._rng,
+                )
                 self.links = Links(self.mesh, node)
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
@@ -289,76 +295,6 @@ class Peer:
         # would make peers conclude that the other machine has left.
         node.polite = False
         self.stop.cancel()
-
-    async def _listen(
-        self, nursery: trio.Nursery, membership: Membership, bootstrap: list[Address]
-    ) -> Node:
-        """Start the mesh and the DHT on one port number. Raises ConfigError if it is taken."""
-        options, machine = self._options, self._machine
-        listen = parse_address(options.listen or "")
-
-        async def locate(peer: PeerId) -> list[Address]:
-            return await locations.locate(node, self.mesh, peer)
-
-        self.mesh = Mesh(
-            membership=membership,
-            network=self._network,
-            handler=self.router,
-            locate=locate,
-            describe=self._profile.hello,
-            clock=machine.wall_s,
-            rng=self._rng,
-            entropy=machine.entropy,
-            relay_bytes_per_s=options.relay_bytes_per_s or math.inf,
-        )
-        self._profile.hosts = self._network.own_hosts
-        self._profile.seen_hosts = self.mesh.paths.seen_hosts
-        try:
-            address = self._profile.listening = await nursery.start(
-                self.mesh.run, await self._same_port(listen)
-            )
-            node = machine.node(
-                membership=membership,
-                network=self._network,
-                address=address,
-                advertise=next(iter(self._profile.advertised()), None),
-                rng=self._rng,
-                clock=machine.wall_s,
-                state_path=self._home.contacts,
-                info=self._profile.info,
-                tunnel=MeshTunnel(self.mesh),
-            )
-            self.mesh.on_route = node.meet
-            self.mesh.paths.datagrams.receive = node.receive_tunnelled
-            invites.register(node)
-            await nursery.start(functools.partial(node.run, bootstrap=bootstrap))
-            if listen[1] == 0:
-                self._home.remember_port(address[1])
-        except OSError as error:
-            what = format_address(listen)
-            raise ConfigError(
-                "port-taken",
-                f"can't serve at {what}: {error.strerror or error}",
-                "choose another port with --listen HOST:PORT (port 0 picks any free port)",
-            ) from None
-        return node
-
-    async def _same_port(self, listen: Address) -> Address:
-        """Return the address to listen on.
-
-        If the user allows any port, prefer the port from the last run, because other peers will try
-        that port first.
-        """
-        host, port = listen
-        if port != 0 or self._home.last_port == 0:
-            return listen
-        last = host, self._home.last_port
-        try:
-            (await self._network.open_datagram(last)).close()
-            await (await self._network.listen_stream(last)).aclose()
-        except OSError:
-            return listen
-        return last
 
     async def _start_parts(
         self,
@@ -647,6 +583,7 @@ class Peer:
                 "address": self._profile.address,
                 "invite": invite,
                 "warning": self._profile.trust.warning,
+                "note": port_note(self._options, self._profile.listening[1]),
             }
         )
 

@@ -3,6 +3,7 @@
 `grid.transport.paths` has the mechanisms: relays, and direct paths through NATs. This package
 connects them with the DHT, and decides how they are used.
 
+- `listening.py` chooses the peer's port, and starts the mesh and the DHT on it.
 - `relays.py` chooses the relays that this peer stays connected to.
 - `locations.py` publishes this peer's addresses and relays in the DHT, and finds those of others.
 - `links.py` tells users whether each member is reached directly, through a relay or not at all.
