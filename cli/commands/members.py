@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
+from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, format_duration, listed, plural, short, table
 from cli.errors import UsageError
@@ -23,6 +24,7 @@ from grid.peer.home import ConfigError, Home, parse_duration
 
 STOP_TIMEOUT_S = 10.0
 """The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
+EXPIRES = "24h"
 NAMED_MAX = 100
 """The maximum number of machines that are listed in one message. The output of `--json` lists all
 of them.
@@ -53,7 +55,7 @@ def invite(
         typer.Option(
             "--expires", metavar="TIME", help="How long the invite is valid (at most 30d)."
         ),
-    ] = "24h",
+    ] = EXPIRES,
     role: Annotated[
         RoleName,
         typer.Option("--role", help="The role of the machines that join with this invite."),
@@ -62,6 +64,13 @@ def invite(
         bool,
         typer.Option(
             "--same-owner", help="Treat the machines that join, and their jobs, as your own."
+        ),
+    ] = False,
+    short_: Annotated[
+        bool,
+        typer.Option(
+            "--short",
+            help="Print a code of a few words to type, and wait for one machine (at most 10m).",
         ),
     ] = False,
     list_: Annotated[
@@ -81,6 +90,11 @@ def invite(
     """Print an invite for another machine. There, type: grid join - <<<INVITE"""
     if list_ and revoke is not None:
         raise UsageError("--list and --revoke can't be used together")
+    if short_ and (list_ or revoke is not None):
+        raise UsageError("--short can't be used with --list or --revoke")
+    if short_:
+        _invite_short(uses, expires, role, same_owner)
+        return
     if list_:
         _list_invites()
         return
@@ -111,6 +125,23 @@ def invite(
         console.data(f"grid join - <<<{text}")
     else:
         console.data(text)
+
+
+def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> None:
+    from grid.transport.codes.code import CODE_LIFETIME_S
+
+    if uses > 1:
+        raise UsageError(
+            "a short code admits one machine, so --short can't be used with --uses",
+            "run grid invite --short once for each machine",
+        )
+    asked_s = parse_duration(expires)
+    if asked_s > CODE_LIFETIME_S and expires != EXPIRES:
+        console.say(
+            f"This code lasts {CODE_LIFETIME_S / 60:.0f} minutes, not {clean(expires)}: "
+            "that is the limit."
+        )
+    offer_code(role.value, same_owner, min(asked_s, CODE_LIFETIME_S))
 
 
 def _call(method: str, **params: Any) -> Any:

@@ -14,5 +14,6 @@ addresses by their ids.
 - `meter.py` measures the speed of file transfers, and `compression.py` compresses the data if the
   link is slow.
 - `join/` gets a certificate for a new machine that has an invite.
+- `codes/` gets that invite to a new machine whose user has typed a short code.
 - `errors.py` and `limits.py` define the exceptions and the limits.
 """

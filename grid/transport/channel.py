@@ -20,6 +20,10 @@ refuses the connection.
 - Records may exceed the 65,535 bytes that the Noise specification allows, since that limit is meant
   for small devices. Both sides derive a new key after every `REKEY_RECORDS` records.
 - A length is checked before memory is allocated for it.
+
+A machine with a short code doesn't know the grid's id yet. It puts `CODE_TAG` in the place of the
+keyed tag, and continues in a `PlainChannel`. Older releases take it for a peer of another grid and
+say so, which lets the machine tell them from a port that is not a peer's.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ import math
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import trio
 from trio.abc import HalfCloseableStream
@@ -44,6 +48,7 @@ from grid.transport.errors import (
     ChannelClosed,
     HandshakeError,
     HandshakeTimeout,
+    NoHandshake,
     NotAPeer,
     Refused,
     VersionMismatch,
@@ -72,10 +77,13 @@ from grid.transport.noise import (
 
 MAGIC: Final = b"\xf0grid\r\n\x1a"
 """No text protocol starts with these bytes. As in PNG, they also reveal altered line endings."""
+CODE_TAG: Final = b"grid/code/1".ljust(TAG_BYTES, b"\0")
 _PREAMBLE: Final = struct.Struct(">8sH")
 _SHORT: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
 _LOST: Final = (trio.BrokenResourceError, trio.ClosedResourceError)
+
+T = TypeVar("T")
 
 
 class Way(enum.Enum):
@@ -265,6 +273,48 @@ class SecureChannel:
         await trio.aclose_forcefully(self._stream)
 
 
+class PlainChannel:
+    """An unencrypted connection for the exchange of a short code (see `grid.transport.codes`).
+
+    Each call has a deadline. On any failure, it closes the stream and raises a `HandshakeError`.
+    """
+
+    def __init__(
+        self, stream: HalfCloseableStream, accepted: tuple[_Input, bytes] | None = None
+    ) -> None:
+        """Wrap a new connection. `respond` passes its reader and the first message as
+        `accepted`.
+        """
+        self._stream = stream
+        self._input = accepted[0] if accepted else _Input(stream)
+        self._first = accepted[1] if accepted else None
+        self._preamble_is_due = accepted is None
+        self._preamble, self._tag = _preamble(), b"" if accepted else CODE_TAG
+
+    async def send(self, message: object) -> None:
+        data = self._preamble + _framed(self._tag + codec.encode(message))
+        self._preamble = self._tag = b""
+        async with _guarded(self._stream):
+            with _deadline(HANDSHAKE_S):
+                await self._stream.send_all(data)
+
+    async def receive(self, kind: type[T], patience_s: float = HANDSHAKE_S) -> T:
+        """Return the next message. Raises WrongGrid if the other side knows no short codes."""
+        data, self._first = self._first, None
+        async with _guarded(self._stream):
+            with _deadline(patience_s):
+                if self._preamble_is_due:
+                    self._preamble_is_due = False
+                    await _read_preamble(self._input, self._stream)
+                if data is None and not (data := await _read_framed(self._input)):
+                    raise WrongGrid("the other end does not know short codes")
+                return codec.decode(data, kind)
+
+    async def aclose(self) -> None:
+        """Close the connection immediately, without blocking."""
+        await trio.aclose_forcefully(self._stream)
+
+
 async def initiate(
     stream: HalfCloseableStream,
     credentials: Credentials,
@@ -330,18 +380,25 @@ async def respond(
     credentials: Credentials,
     turn: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
     path: Path = UNKNOWN_PATH,
+    serve_code: Callable[[PlainChannel], Awaitable[None]] | None = None,
 ) -> SecureChannel:
     """Run the handshake as the side that accepts. Raises HandshakeError after closing the stream.
 
     The returned channel's hello names a key, and proves only that the initiator holds this key. The
     caller must check the initiator's membership or invite, and then send a verdict. `turn` is
     awaited before any expensive cryptography, so that the caller can limit the rate of handshakes.
+
+    An initiator with a short code is passed to `serve_code`, and `NoHandshake` is raised after it.
     """
     async with _guarded(stream):
-        with _deadline(HANDSHAKE_S):
+        with _deadline(HANDSHAKE_S) as scope:
             source = _Input(stream)
             await _read_preamble(source, stream, answer=True)
             first = await _read_framed(source)
+            if serve_code is not None and first.startswith(CODE_TAG):
+                scope.deadline = math.inf  # Each step of the exchange has its own deadline.
+                await serve_code(PlainChannel(stream, (source, first[TAG_BYTES:])))
+                raise NoHandshake
             if not hmac.compare_digest(
                 first[:TAG_BYTES], _tag(credentials.grid, first[TAG_BYTES:])
             ):
@@ -436,11 +493,11 @@ async def _guarded(stream: HalfCloseableStream) -> AsyncIterator[None]:
 
 
 @contextmanager
-def _deadline(seconds: float) -> Iterator[None]:
+def _deadline(seconds: float) -> Iterator[trio.CancelScope]:
     """Act like `trio.fail_after`, but raise `HandshakeTimeout`."""
     try:
-        with trio.fail_after(seconds):
-            yield
+        with trio.fail_after(seconds) as scope:
+            yield scope
     except trio.TooSlowError:
         raise HandshakeTimeout(
             f"no answer within {seconds:g} s in the middle of the handshake"

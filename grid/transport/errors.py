@@ -58,6 +58,10 @@ class HandshakeTimeout(HandshakeError):
     """The other side stopped responding during the handshake."""
 
 
+class NoHandshake(HandshakeError):
+    """The caller came with a short code instead of a handshake, and has been served."""
+
+
 class Refused(HandshakeError):
     """The other side refused the connection. `code` is the code of its `hello.Verdict`."""
 

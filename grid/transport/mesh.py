@@ -168,6 +168,8 @@ class Mesh:
             self.counters,
             lambda host, protocol: self.on_incompatible_caller(host, protocol),
         )
+        self.codes = self._reception.codes
+        """The short codes that this peer offers at its port."""
         self.paths = Paths(
             network,
             self.credentials,

@@ -6,6 +6,8 @@ certificate, and any other caller is refused. The caller is sent the decision as
 
 - Unfinished handshakes are limited in number and duration, and new ones are rate-limited (see
   `grid.transport.pacing`).
+- A caller with a short code is served by `grid.transport.codes`, and counts as an unfinished
+  handshake for as long as it stays.
 - Nothing that a caller says about itself is trusted before the handshake has proven it.
 - Each failure is counted by its kind and affects only its own connection.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -27,10 +30,12 @@ from dht.network import Listener, local_address
 from dht.supervision import Overseer
 from grid.protocol import codec
 from grid.transport.channel import Path, SecureChannel, Way, respond
+from grid.transport.codes.offers import Offers
 from grid.transport.errors import (
     BrokenOff,
     ChannelClosed,
     HandshakeError,
+    NoHandshake,
     NotAMember,
     PeerUnreachable,
     Refused,
@@ -79,6 +84,7 @@ class Reception:
         self._half_open: dict[trio.CancelScope, str] = {}
         self._pacing = Pacing(counters)
         self._joins = 0
+        self.codes = Offers()
 
     async def run(self, listener: Listener) -> None:
         """Accept connections until cancelled."""
@@ -140,7 +146,9 @@ class Reception:
         return channel.hello
 
     async def _handshake(self, stream: HalfCloseableStream, path: Path) -> SecureChannel | None:
-        """Return the channel, or None if the handshake was aborted to make room for a newer one."""
+        """Return the channel, or None if the caller came with a short code or its handshake was
+        aborted to make room for a newer one.
+        """
         source = source_of(path.address[0])
         if len(self._half_open) >= HALF_OPEN_MAX:
             ((greediest, _),) = Counter(self._half_open.values()).most_common(1)
@@ -150,11 +158,11 @@ class Reception:
             self._counters["half_open_cut"] += 1
         scope = trio.CancelScope()
         self._half_open[scope] = source
+        turn = partial(self._pacing.turn, source)
+        serve_code = partial(self.codes.serve, host=path.address[0], turn=turn)
         try:
-            with scope:
-                return await respond(
-                    stream, self._credentials, partial(self._pacing.turn, source), path
-                )
+            with scope, suppress(NoHandshake):
+                return await respond(stream, self._credentials, turn, path, serve_code)
         finally:
             self._half_open.pop(scope, None)
         return None

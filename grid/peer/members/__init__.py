@@ -9,6 +9,7 @@ set of signed statements that admit, extend and revoke members, and every peer h
   first.
 - `sync.py` keeps the roster the same on all peers.
 - `admission.py` makes invites, and admits the machines that present them.
+- `short_codes.py` offers a code of a few words, which a new machine exchanges for an invite.
 - `renewal.py` keeps this machine's certificate valid.
 - `recovery.py` exports and imports recovery keys.
 - `commands.py` handles the user's commands to invite, revoke and export keys.

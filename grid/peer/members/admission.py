@@ -97,12 +97,8 @@ class Admission:
 
     # ---- inviting ----
 
-    async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
-        """Make an invite and return its text, which is a single word.
-
-        If `same_owner` is true, the invited machines will have the same owner as this machine.
-        Raises ControlError if this member is not allowed to make such an invite.
-        """
+    def check_may_invite(self, role: str) -> None:
+        """Raise ControlError unless this member may make one more invite with this role."""
         member = self.membership
         if role not in ROLES:
             raise ControlError(
@@ -120,12 +116,21 @@ class Admission:
                 f"this machine lacks the role {role}, so it can't grant that role in an invite",
                 "run this command on an admin's machine",
             )
-        if len(still_open := self._open()) >= INVITES_MAX:
+        if len(self._open()) >= INVITES_MAX:
             raise ControlError(
                 "refused",
                 f"this machine has {INVITES_MAX} open invites",
                 "revoke some of them. To see them: grid invite --list",
             )
+
+    async def invite(self, role: str, uses: int, expires_s: float, same_owner: bool) -> str:
+        """Make an invite and return its text, which is a single word.
+
+        If `same_owner` is true, the invited machines will have the same owner as this machine.
+        Raises ControlError if this member is not allowed to make such an invite.
+        """
+        self.check_may_invite(role)
+        member, still_open = self.membership, self._open()
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
         owner = bytes(member.owner) if same_owner else b""
         others = [

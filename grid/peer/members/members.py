@@ -31,6 +31,7 @@ from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.membership import load_roster, save
 from grid.peer.members.renewal import Renewal
+from grid.peer.members.short_codes import ShortCodes
 from grid.peer.members.sync import RosterSync
 from grid.protocol import messages
 from grid.protocol.job import CANCELLED, JobId
@@ -95,6 +96,7 @@ class Members:
         self.commands = MemberCommands(
             member, self.node, sync, self.admission, self.directory, profile.trust
         ).table()
+        self.commands["invite_short"] = ShortCodes(mesh.codes, self.admission, profile).invite_short
         self.messages: dict[type, Callable[[PeerId, Any], Any]] = {
             messages.RosterDigest: sync.heard
         }

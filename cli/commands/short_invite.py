@@ -1,0 +1,52 @@
+"""Implements `grid invite --short`, which prints a code and waits for a machine to join with it.
+
+The peer keeps the code open for as long as this command stays connected to it, so Ctrl-C ends the
+code.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from cli.display.console import console, is_terminal
+from cli.display.text import clean, format_duration, short
+from cli.options import open_client
+
+
+def offer_code(role: str, same_owner: bool, expires_s: float) -> None:
+    """Print a code, and return once a machine has joined with it. Raises ControlError."""
+    _home, client = open_client()
+    with client:
+        stream = client.stream(
+            "invite_short", role=role, same_owner=same_owner, expires_s=expires_s
+        )
+        for name, data, _body in stream:
+            if name == "code" and console.json:
+                console.record({"event": "code", **data, "role": role})
+            elif name == "code":
+                _show(data)
+    joined = stream.result
+    if console.json:
+        console.record({"event": "joined", **joined})
+    else:
+        console.say(f"{clean(joined['name'])} ({short(joined['peer'])}) has joined the grid")
+
+
+def _show(offer: dict[str, Any]) -> None:
+    via = f"--via {offer['address']}"
+    if is_terminal(sys.stdout):
+        console.say("On the other machine, type:", "dim")
+        console.data(f"grid join {offer['code']}" + ("" if offer["announced"] else f" {via}"))
+    else:
+        console.data(offer["code"])
+    advice = (
+        f"From another network, add {via}, or another address that leads to this machine."
+        if offer["announced"]
+        else f"This peer is not announced on the local network, so grid join needs {via}."
+    )
+    console.say(
+        f"{advice}\nWaiting. The code admits one machine. It ends after "
+        f"{format_duration(offer['expires_s'])}, after one wrong guess, or on Ctrl-C.",
+        "dim",
+    )

@@ -1,0 +1,120 @@
+"""The peer's handler for `grid invite --short`, which offers a code until a machine has used it.
+
+`grid.transport.codes` explains the codes. The real invite is made only after a right guess, so a
+code that ends unused leaves nothing behind. The invite admits one machine. If that machine doesn't
+join, or the user ends the command first, the invite is withdrawn.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.address import UNSPECIFIED
+from dht.core.identity import peer_id
+from dht.core.invite import Grant, Invite
+from dht.core.membership import MembershipError
+from grid.ipc.control_client import ControlError
+from grid.transport.codes import nearby
+from grid.transport.codes.code import CODE_LIFETIME_S
+from grid.transport.codes.exchange import State
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.members.admission import Admission
+    from grid.peer.members.profile import Profile
+    from grid.transport.codes.offers import Offers, OpenCode
+
+JOIN_S: Final = 120.0
+"""The time that a machine has to join after its right guess. It must start its peer first."""
+LOOK_S: Final = 0.2
+"""The interval between looks at the roster for the admission, which any member may have made."""
+INVITE_LIFETIME_S: Final = 86_400.0
+"""The invite's nominal life. It is long because the new machine checks it against its own clock."""
+AGAIN: Final = "for a new code, type: grid invite --short"
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class ShortCodes:
+    """The handler of the method "invite_short"."""
+
+    offers: Offers
+    admission: Admission
+    profile: Profile
+
+    async def invite_short(self, call: Call) -> Any:
+        """Send a new code in the event "code", and return the machine that joins with it.
+
+        Raises ControlError if the code ends in any other way.
+        """
+        params = call.params
+        role, same_owner = str(params.get("role", "member")), bool(params.get("same_owner", False))
+        lifetime_s = min(float(params.get("expires_s", CODE_LIFETIME_S)), CODE_LIFETIME_S)
+        self.admission.check_may_invite(role)
+        with self.offers.open(lifetime_s) as opened:
+            await self._wait_for_right_guess(call, opened, lifetime_s)
+            # The command may be ended while the invite is being published. The shield ensures that
+            # the invite is then withdrawn as well.
+            with trio.CancelScope(shield=True):
+                text = await self.admission.invite(role, 1, INVITE_LIFETIME_S, same_owner)
+                invite = Invite.decode(text)
+                grant = await self.admission.find(invite.key.id.hex(), b"", b"")
+            try:
+                if same_owner:
+                    self.profile.trust.add_owner()
+                opened.release(text)
+                return await self._joined(grant, opened.guesser)
+            finally:
+                self._withdraw_if_unused(grant)
+
+    async def _wait_for_right_guess(self, call: Call, opened: OpenCode, lifetime_s: float) -> None:
+        host, port = self.profile.listening
+        hosts = [
+            each
+            for each in (self.profile.hosts() if self.profile.options.discovery else ())
+            if host in ("::", each) or (host in UNSPECIFIED and ":" not in each)
+        ]
+        async with nearby.announced(opened.code.number, hosts, port) as is_announced:
+            details = {
+                "code": opened.code.text,
+                "expires_s": lifetime_s,
+                "announced": is_announced,
+                "address": self.profile.address,
+            }
+            await call.event("code", details)
+            state = await opened.wait()
+        if state is State.EXPIRED:
+            raise ControlError("code-expired", "the code has expired unused", AGAIN)
+        if state is State.WRONG:
+            raise ControlError(
+                "code-wrong",
+                f"the machine at {opened.guesser} tried wrong words, and one wrong guess ends a "
+                "code. Nobody has joined",
+                AGAIN,
+            )
+
+    async def _joined(self, grant: Grant, host: str) -> dict[str, str]:
+        """Wait until a machine has joined with the invite, and return its id and name."""
+        roster = self.admission.sync.roster
+        with trio.move_on_after(JOIN_S):
+            while not roster.uses(grant.key, grant.terms):  # noqa: ASYNC110
+                await trio.sleep(LOOK_S)
+        for use in roster.uses(grant.key, grant.terms):
+            return {"peer": peer_id(use.claim.key).hex(), "name": use.claim.name}
+        raise ControlError(
+            "code-unused",
+            f"the machine at {host} typed the right code, but has not joined within "
+            f"{JOIN_S:.0f} s, so its invite is revoked",
+            f"see the error on that machine. Then, {AGAIN}",
+        )
+
+    def _withdraw_if_unused(self, grant: Grant) -> None:
+        try:
+            if self.admission.is_open(grant):
+                self.admission.withdraw(grant)
+        except (MembershipError, OSError) as error:
+            log.warning("the invite of a short code can't be revoked: %s", error)

@@ -1,0 +1,140 @@
+"""The joining machine's side of short codes: it finds the inviting peer, and gets the invite.
+
+All candidate addresses are asked at once whether they offer the code's number, which costs no
+guess. The guess goes only to the first that does, and is never repeated (see `exchange.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import trio
+
+from dht.address import Address, format_address
+from dht.network import Network
+from grid.transport.channel import PlainChannel
+from grid.transport.codes import nearby
+from grid.transport.codes.code import ShortCode
+from grid.transport.codes.exchange import (
+    NEW_CODE,
+    PADDING_BYTES,
+    Answer,
+    Guess,
+    KeyExchange,
+    Offer,
+    Request,
+    State,
+    ended,
+)
+from grid.transport.dialling import brief, open_stream
+from grid.transport.errors import HandshakeError, JoinError, VersionMismatch, WrongGrid
+from grid.transport.limits import ADMIT_S
+
+NAMED_MAX: Final = 4
+"""The maximum number of unreachable addresses that an error names."""
+
+
+async def redeem(network: Network, code: ShortCode, via: Sequence[Address]) -> tuple[str, Address]:
+    """Return the invite for `code`, and the address of the peer that sent it. Raises JoinError.
+
+    The peer is looked for at the addresses `via`, or by multicast DNS if there are none.
+    """
+    exchange = KeyExchange(code, inviting=False)
+    channel, offer, address = await _find(network, code.number, via)
+    place = format_address(address)
+    impostor = JoinError(
+        "code-wrong", f"the machine at {place} does not know this code's words. {NEW_CODE}"
+    )
+    try:
+        if (key := exchange.finish(offer.element)) is None:
+            raise impostor
+        await channel.send(Guess(exchange.element, key.proof))
+        answer = await channel.receive(Answer, ADMIT_S)
+    except HandshakeError as error:
+        raise JoinError(
+            "unreachable", f"the exchange of the code with {place} failed: {error}. {NEW_CODE}"
+        ) from error
+    finally:
+        await channel.aclose()
+    if answer.state is State.WRONG:
+        raise JoinError(
+            "code-wrong",
+            f"the words of code {code.number} were wrong, and one wrong guess ends a code. "
+            f"{NEW_CODE}",
+        )
+    if not answer.sealed:
+        raise ended(answer.state, code.number)
+    if (invite := key.unseal(answer.sealed)) is None:
+        raise impostor
+    return invite, address
+
+
+async def _find(
+    network: Network, number: int, via: Sequence[Address]
+) -> tuple[PlainChannel, Offer, Address]:
+    """Return a connection to the first candidate that offers `number`. Raises JoinError."""
+    found: list[tuple[PlainChannel, Offer, Address]] = []
+    refusals: list[JoinError] = []
+    silent: list[str] = []
+
+    async def ask(address: Address) -> None:
+        place = format_address(address)
+        try:
+            channel = PlainChannel(await open_stream(network, address))
+            await channel.send(Request(number, bytes(PADDING_BYTES)))
+            offer = await channel.receive(Offer)
+        except (WrongGrid, VersionMismatch) as error:
+            newer = isinstance(error, VersionMismatch) and error.theirs > error.ours
+            what = (
+                "a newer peergrid. Update peergrid here"
+                if newer
+                else "an older peergrid, which has no short codes. Update peergrid there and "
+                "restart its peer, or use the invite that grid invite prints"
+            )
+            refusals.append(JoinError("version", f"the machine at {place} runs {what}"))
+        except (OSError, HandshakeError) as error:
+            silent.append(f"{place} ({brief(error)})")
+        else:
+            if offer.state is State.OPEN and not found:
+                found.append((channel, offer, address))
+                nursery.cancel_scope.cancel()
+                return
+            await channel.aclose()
+            refusals.append(_not_open(offer.state, number, place))
+
+    async with trio.open_nursery() as nursery:
+        for address in via:
+            nursery.start_soon(ask, address)
+        if not via:
+            async with nearby.search(number) as announced:
+                async for address in announced:
+                    nursery.start_soon(ask, address)
+    if found:
+        return found[0]
+    raise refusals[0] if refusals else _not_found(number, silent)
+
+
+def _not_open(state: State, number: int, place: str) -> JoinError:
+    if state is not State.UNKNOWN:
+        return ended(state, number)
+    return JoinError(
+        "code-unknown",
+        f"the peer at {place} has no open code with the number {number}. "
+        "Check the number, and that grid invite --short is still waiting on that machine",
+    )
+
+
+def _not_found(number: int, silent: list[str]) -> JoinError:
+    if silent:
+        return JoinError(
+            "unreachable",
+            f"no peer answers at {', '.join(silent[:NAMED_MAX])}. Check the address, and that the "
+            "inviting machine's firewall lets in TCP on that port. The code was not spent",
+        )
+    return JoinError(
+        "code-unknown",
+        f"no machine on this network announces code {number}. Check the number, and that grid "
+        "invite --short is still waiting: a code ends after ten minutes or one wrong guess. If "
+        "that machine is on another network or multicast is blocked, add --via HOST[:PORT]",
+    )
