@@ -92,6 +92,8 @@ class Discovery:
 
     async def run(self) -> None:
         """Announce this peer and look for others, until cancelled."""
+        # The library would log a traceback if a firewall refuses its datagrams, which is harmless.
+        logging.getLogger("zeroconf").setLevel(logging.ERROR)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._meet)
             nursery.start_soon(self._scan)
