@@ -15,6 +15,7 @@ PROGRAMS = {
     "scale": "benchmarks.scale",
     "shapes": "benchmarks.shapes",
     "networks": "benchmarks.networks",
+    "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
     "data": "benchmarks.data.program",
 }

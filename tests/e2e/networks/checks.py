@@ -3,29 +3,38 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Peer, runs, until
 from tests.e2e.networks.lab import Machine
 
-TASKS = 40
 SPREAD = (
     GATE
-    + f"""
+    + """
+import sys, time
 import grid
 
 def square(i):
     gate()
+    time.sleep(pause_s)
     return i * i, grid.context().peer
 
-squares, peers = zip(*grid.map(square, range({TASKS})))
-print(sum(squares), *sorted(set(peers)))
+missing, pause_s = set(sys.argv[1:]), 0.0
+while missing:
+    squares, peers = zip(*grid.map(square, range(40)))
+    assert list(squares) == [i * i for i in range(40)], squares
+    missing -= set(peers)
+    pause_s += 0.02
+print("exact")
 """
 )
-"""A script whose tasks hold their slots until the gate opens, so that the other tasks must go to
-other machines. It prints the sum of the results, and the peers that have supplied them.
+"""A script that ends once each peer in its arguments has supplied a result.
+
+Its tasks hold their slots until the gate opens, so that other tasks must go to other machines. One
+round is usually enough, but a late result may lose against a second copy of its task.
 """
 
 
@@ -36,16 +45,19 @@ def join(first: Peer, machines: Sequence[Machine], *words: str) -> list[Peer]:
         return list(pool.map(lambda machine: machine.start(*words, invite), machines))
 
 
-def all_work_for(submitter: Peer, peers: Sequence[Peer]) -> None:
-    """Check that a job of `submitter` gets results from each of `peers`, and is exact."""
+@contextmanager
+def all_working_for(submitter: Peer, peers: Sequence[Peer]) -> Iterator[None]:
+    """Run the block while each of `peers` is in the middle of a task of `submitter`.
+
+    Afterwards, check that each of them supplies a result, and that the job is exact.
+    """
     gate = Gate(submitter.home.parent / f"gate-{os.urandom(4).hex()}")
-    job = submitter.begin("submit", *gate.options, submitter.script(SPREAD))
-    for peer in peers:
-        what = f"{peer.home.name} works for {submitter.home.name}"
-        until(lambda peer=peer: gate.seen(peer.id), what)  # type: ignore[misc]
+    ids = [peer.id for peer in peers]
+    job = submitter.begin("submit", *gate.options, submitter.script(SPREAD), *ids)
+    until(lambda: gate.seen(*ids), f"all work for {submitter.home.name}")
+    yield
     gate.open()
-    ids = " ".join(sorted(peer.id for peer in peers))
-    runs(job.finish(), f"{sum(i * i for i in range(TASKS))} {ids}\n")
+    runs(job.finish(), "exact\n")
 
 
 def all_read_from(writer: Peer, peers: Sequence[Peer]) -> None:
@@ -64,5 +76,11 @@ def all_read_from(writer: Peer, peers: Sequence[Peer]) -> None:
 def work_together(peers: Sequence[Peer]) -> None:
     """Check that every peer runs the tasks and reads the files of every other."""
     for peer in peers:
-        all_work_for(peer, peers)
-        all_read_from(peer, peers)
+        with all_working_for(peer, peers):
+            all_read_from(peer, peers)
+
+
+def link(source: Peer, target: Peer) -> str | None:
+    """Return how `source` reaches `target`, as `grid status --json` says it."""
+    rows = source.status()["peers"]
+    return next((row["link"] for row in rows if row["id"] == target.id), None)
