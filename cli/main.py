@@ -49,6 +49,7 @@ SCRIPT_EXIT_STATUS = (
 COMMANDS = {
     "join": Command("cli.commands.join", "join", GRID),
     "invite": Command("cli.commands.members", "invite", GRID),
+    "admit": Command("cli.commands.admit", "admit", GRID),
     "status": Command("cli.commands.status", "status", GRID),
     "leave": Command("cli.commands.members", "leave", GRID),
     "revoke": Command("cli.commands.members", "revoke", GRID),

@@ -38,6 +38,11 @@ def own_hosts() -> list[str]:
     return list(dict.fromkeys(host for *_, host in ranked))
 
 
+def is_bridge(host: str) -> bool:
+    """Return whether `host` is this machine's address on an interface in `BRIDGES`."""
+    return any(str(each.ip) == host and name.startswith(BRIDGES) for name, each in _interfaces())
+
+
 def is_near(host: str) -> bool:
     """Return whether `host` is an IP address in one of this machine's own subnets."""
     try:

@@ -105,6 +105,10 @@ class Network(abc.ABC):
         """Return this machine's IP addresses that other machines might reach, best first."""
         return []
 
+    def is_bridge(self, host: str) -> bool:
+        """Return whether one of `own_hosts` probably leads only to this machine's containers."""
+        return False
+
     def is_near(self, host: str) -> bool:
         """Return whether `host` is on this machine or in one of its own subnets."""
         return True
@@ -232,6 +236,9 @@ class RealNetwork(Network):
 
     def own_hosts(self) -> list[str]:
         return interfaces.own_hosts()
+
+    def is_bridge(self, host: str) -> bool:
+        return interfaces.is_bridge(host)
 
     def is_near(self, host: str) -> bool:
         return interfaces.is_near(host)

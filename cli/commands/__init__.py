@@ -3,8 +3,8 @@
 Typer builds a command's options from its function's signature, and shows the function's docstring
 to users as help.
 
-- Machines: `join.py`, `members.py` (invite, revoke, leave), `keys.py`, `trust.py`, `status.py` and
-  `doctor.py`.
+- Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
+  `status.py` and `doctor.py`.
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
   result) and `forget.py`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.

@@ -32,7 +32,7 @@ from cli.peer_process.join_options import (
     checked_size_or_zero,
 )
 from cli.peer_process.migrating import open_migrated
-from grid.peer.home import JoinOptions, parse_size
+from grid.peer.home import JoinOptions, parse_remote, parse_size
 
 
 def join(
@@ -47,6 +47,23 @@ def join(
             show_default=False,
         ),
     ] = None,
+    via: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="HOST[:PORT]",
+            help=(
+                "Also look for the grid at this member's address, such as a cloud VM's public one. "
+                "Repeatable."
+            ),
+        ),
+    ] = None,
+    wait: Annotated[
+        bool,
+        typer.Option(
+            "--wait",
+            help="If no member answers, wait for one to dial this machine with grid admit.",
+        ),
+    ] = False,
     listen: Annotated[
         str | None,
         typer.Option(
@@ -218,6 +235,8 @@ def join(
         )
     options = JoinOptions(
         invite=checked_invite(invite),
+        via=tuple(map(parse_remote, via or ())),
+        wait=wait,
         listen=checked_address(listen),
         advertised=checked_advertised(advertise) if advertise else None,
         relay=relay,
@@ -240,6 +259,12 @@ def join(
         throwaway=throwaway,
     )
     place = open_migrated(home)
+    if (via or wait) and not (invite or place.joined):
+        typed = f"--via {via[0]}" if via else "--wait"
+        raise UsageError(
+            f"this machine is in no grid yet, so {typed} needs an invite",
+            f"type grid invite on a member, and then here: grid join {typed} - <<<INVITE",
+        )
     if invite and place.joined:
         from grid.peer.members.membership import forget_if_out, role_despite
 
@@ -257,6 +282,11 @@ def join(
 
         with place.lock():
             take_new_identity(place, invited=invite is not None)
+    is_watched = invite and is_terminal(sys.stderr) and not (detach or console.json)
+    if (wait or is_watched) and not service:
+        from cli.peer_process.waiting import join_or_wait
+
+        options = join_or_wait(place, options)
     if service:
         from cli.peer_process.service import install
 

@@ -2,6 +2,7 @@
 
 - `join_options.py` checks the options of `grid join`.
 - `foreground.py` runs the peer in this process, and `background.py` runs it for `--detach`.
+- `waiting.py` joins a grid while waiting for `grid admit`.
 - `spawn.py` starts a peer as a background process.
 - `service.py` installs a peer as a systemd service.
 - `local.py` runs a temporary grid of several peers on this machine.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 
 from cli.errors import UsageError
-from dht.address import DEFAULT_PORT
+from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
 from grid.peer.home import (
     JoinOptions,
@@ -112,6 +112,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
     lists = {
         "--tag": options.tags,
         "--trust": options.trust,
+        "--via": tuple(map(format_address, options.via)),
         # An empty text clears the list that the home has saved.
         "--share": ("",) if options.shares == () else options.shares,
         "--advertise": ("",) if options.advertised == () else options.advertised,
@@ -126,4 +127,5 @@ def as_arguments(options: JoinOptions) -> list[str]:
     pairs += [(option, value) for option, given in lists.items() for value in given or ()]
     words = [word for pair in pairs for word in pair]
     words += [on if value else off for (on, off), value in switches.items() if value is not None]
+    words += ["--wait"] * options.wait
     return [*words, "-"] if options.invite else words

@@ -84,12 +84,15 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     """
     import trio
 
+    from cli.peer_process.waiting import join_or_wait
     from dht.network import RealNetwork
-    from grid.peer.members.membership import enrol, identity_of
+    from grid.peer.members.membership import ALONE_NOTE, COMPANY_S, enrol, identity_of
     from grid.peer.network.listening import port_note
 
     # If the machine has no systemd user services, fail before anything is changed.
     _systemctl("show-environment")
+    if options.wait:
+        options = join_or_wait(home, options)
     with home.lock():
         trio.run(
             enrol,
@@ -98,6 +101,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
             identity_of(home),
             RealNetwork(),
             home.settle(options, save=False).name or "",
+            options.via,
         )
         home.settle(options)
     unit = unit_path(home)
@@ -111,7 +115,10 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
     ready = _ready(home, unit, options.trust)
-    return ready | {"note": port_note(home.settle(options, save=False), home.last_port)}
+    notes = [port_note(home.settle(options, save=False), home.last_port)]
+    if options.wait and not _has_company(home, COMPANY_S):
+        notes.append(ALONE_NOTE)
+    return ready | {"note": "\n".join(filter(None, notes))}
 
 
 def remove(home: Home) -> bool:
@@ -142,6 +149,17 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
     raise ControlError(
         "peer-failed", "the service did not start", f"see: journalctl --user -u {unit.name}"
     )
+
+
+def _has_company(home: Home, within_s: float) -> bool:
+    """Wait until the running peer sees another member. Return False if it doesn't in time."""
+    deadline = time.monotonic() + within_s
+    with Client.open(home.path) as client:
+        while len(client.call("status")["peers"]) < 2:
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(POLL_S)
+    return True
 
 
 def _systemctl(*words: str) -> None:

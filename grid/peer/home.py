@@ -17,6 +17,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import ipaddress
 import json
 import os
 import re
@@ -88,6 +89,25 @@ def parse_address(text: str) -> tuple[str, int]:
     return address
 
 
+def parse_remote(text: str) -> tuple[str, int]:
+    """Return (host, port) of another machine's address as a user typed it. Raises ConfigError.
+
+    The port is optional. An IPv6 address needs brackets only if a port follows.
+    """
+    bare = text.strip()
+    with contextlib.suppress(ValueError):
+        bare = f"[{ipaddress.IPv6Address(bare)}]"
+    address = parse_address_option(bare)
+    if (
+        address is None
+        or address[0] in UNSPECIFIED
+        or parse_offered_address(format_address(address)) is None
+    ):
+        hint = "write HOST or HOST:PORT, such as 203.0.113.7, vm.example.org or [2001:db8::5]:4743"
+        raise ConfigError("usage", f"{text!r} is not an address of another machine", hint)
+    return address
+
+
 def parse_advertised(text: str, listening_port: int) -> tuple[str, int]:
     """Return (host, port) of a value of `--advertise`. A bare host gets `listening_port`.
 
@@ -122,6 +142,12 @@ class JoinOptions:
 
     home: Path | None = None
     invite: str | None = field(default=None, repr=False)
+    via: tuple[tuple[str, int], ...] = ()
+    """The addresses of members that the user knows, in addition to those in the invite."""
+    wait: bool = False
+    """True if the machine waits for a member to dial it: first to be admitted, and then for a
+    connection to its peer, which delays the "ready" event.
+    """
     listen: str | None = None
     """The address to listen on, as HOST:PORT."""
     listen_is_default: bool = False
@@ -204,6 +230,8 @@ class Home:
         self.invites = path / "invites"
         # This file lists the machines to which this peer has been connected.
         self.machines = path / "machines"
+        # This file lists the machines that `grid admit` has dialled, with their addresses.
+        self.admitted = path / "admitted"
         # This file exists if the machine has lost its membership, and gives the reason.
         self.out = path / OUT
         self.contacts = path / "contacts"

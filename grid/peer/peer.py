@@ -59,7 +59,15 @@ from grid.peer.jobs.submission import Submissions
 from grid.peer.jobs.verification import Verification
 from grid.peer.machine import Machine
 from grid.peer.members.members import Members
-from grid.peer.members.membership import check_still_member, enrol, forget_grid, identity_of
+from grid.peer.members.membership import (
+    ALONE_NOTE,
+    COMPANY_S,
+    check_still_member,
+    enrol,
+    forget_grid,
+    identity_of,
+)
+from grid.peer.members.newcomers import Newcomers
 from grid.peer.members.presence import Presence
 from grid.peer.members.profile import Profile, count_slots
 from grid.peer.members.releases import Releases
@@ -108,6 +116,8 @@ BOOTSTRAP_S = 3.0
 """The time to wait for the first answer from another peer. Thanks to this wait, a peer has normally
 found its grid before it reports that it is ready.
 """
+LOOK_S = 0.1
+"""The interval between looks for a first contact, for a peer that waits to be dialled."""
 HAND_OVER_S = 10.0
 """A leaving peer waits this long for other peers to take over the jobs that it leads. To lead a job
 is to run its script. If the wait times out, the other peers that store the job's log elect a new
@@ -191,7 +201,7 @@ class Peer:
         """
         home, options, machine = self._home, self._options, self._machine
         membership, bootstrap = await enrol(
-            home, options.invite, self.identity, self._network, options.name or ""
+            home, options.invite, self.identity, self._network, options.name or "", options.via
         )
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         store = BlobStore(home.blobs, quota)
@@ -435,6 +445,7 @@ class Peer:
             membership,
             bootstrap,
             self._profile,
+            self._network,
             node,
             mesh,
             jobs,
@@ -555,6 +566,9 @@ class Peer:
                 ).run
             )
         commands = on_grid.table() | on_jobs.table() | on_files | members.commands
+        newcomers = Newcomers(home, membership, self._network, node, mesh)
+        overseer.keep(newcomers.run)
+        commands["admit"] = newcomers.admit
         commands["explain"] = releases.with_updates(commands["explain"])
         await nursery.start(machine.control(home).serve, commands)
         if self._options.trust:
@@ -571,6 +585,14 @@ class Peer:
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         await self.members.knock()
+        notes = [port_note(self._options, self._profile.listening[1])]
+        if self._options.wait:
+            until_s = trio.current_time() + COMPANY_S
+            while not node.contacts():
+                if trio.current_time() > until_s:
+                    notes.append(ALONE_NOTE)
+                    break
+                await trio.sleep(LOOK_S)
         invite = ""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
             invite = await self._new_invite()
@@ -583,7 +605,7 @@ class Peer:
                 "address": self._profile.address,
                 "invite": invite,
                 "warning": self._profile.trust.warning,
-                "note": port_note(self._options, self._profile.listening[1]),
+                "note": "\n".join(filter(None, notes)),
             }
         )
 

@@ -276,6 +276,10 @@ class Mesh:
     def connected(self) -> list[PeerId]:
         return [remote.id for remote in self._remotes.values() if remote.link is not None]
 
+    def channels(self) -> list[SecureChannel]:
+        """Return the channel of each control connection."""
+        return [remote.link.channel for remote in self._remotes.values() if remote.link is not None]
+
     def neighbours(self) -> list[PeerId]:
         """Return the connected peers whose connection is permanent, because either side has called
         `keep`.

@@ -13,6 +13,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import replace
+
+from dht.core.invite import Invite
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Done, Grid
 from tests.program import until
@@ -76,6 +79,8 @@ def take(folder: Path, commands: Collection[str], python: Path | None = None) ->
         _jobs(tour, first)
         _files(tour, first)
         _members(tour, first, second)
+        if "admit" in commands:
+            _admit(tour, Machine(grid, "inviter", python).start(), Machine(grid, "new", python))
     return tour.facts
 
 
@@ -128,3 +133,13 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.step("doctor", first, "doctor")
     del tour.facts["doctor: exit status"]
     tour.step("leave", first, "leave")
+
+
+def _admit(tour: Tour, inviter: Machine, new: Machine) -> None:
+    invite = replace(Invite.decode(inviter.invite), addresses=()).encode()
+    joining = new.begin("join", "--json", "--wait", "--listen", "127.0.0.1:0", invite)
+    waiting = json.loads(joining.lines_until("stdout", '"waiting"'))
+    tour.note("join --wait", waiting)
+    tour.step("admit", inviter, "admit", waiting["addresses"][0])
+    joining.lines_until("stdout", '"ready"')
+    new("leave")

@@ -10,6 +10,8 @@ set of signed statements that admit, extend and revoke members, and every peer h
 - `sync.py` keeps the roster the same on all peers.
 - `admission.py` makes invites, and admits the machines that present them.
 - `short_codes.py` offers a code of a few words, which a new machine exchanges for an invite.
+- `invite_addresses.py` chooses the addresses that an invite carries.
+- `newcomers.py` dials machines that wait to join, for `grid admit`.
 - `renewal.py` keeps this machine's certificate valid.
 - `recovery.py` exports and imports recovery keys.
 - `commands.py` handles the user's commands to invite, revoke and export keys.

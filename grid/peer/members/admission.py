@@ -24,7 +24,6 @@ import trio
 from msgspec.structs import replace
 
 from dht import invites
-from dht.address import format_address
 from dht.core.codec import decode, encode
 from dht.core.identity import peer_id
 from dht.core.invite import (
@@ -49,10 +48,6 @@ if TYPE_CHECKING:
     from grid.peer.members.sync import RosterSync
     from grid.transport.hello import Hello
 
-INVITE_ADDRESSES: Final = 3
-"""The number of addresses in an invite. An invite lists this peer and two other peers, because any
-one of them may be offline when the invite is used.
-"""
 INVITES_MAX: Final = 256
 """The maximum number of open (still usable) invites per peer. Each invite takes one record in the
 DHT, and this limit is half the number of records that a peer is allowed to publish there.
@@ -81,8 +76,8 @@ class Admission:
     node: Node
     sync: RosterSync
     path: Path
-    address: Callable[[], str]
-    """A function that returns the address at which this peer can be reached."""
+    addresses: Callable[[], tuple[str, ...]]
+    """A function that returns the addresses for an invite, starting with this peer's best."""
     used: Callable[[], None]
     """A function that is called after this peer has admitted a machine."""
     _grants: list[Grant] = field(default_factory=list, init=False)
@@ -133,16 +128,10 @@ class Admission:
         member, still_open = self.membership, self._open()
         lifetime_s = int(min(max(expires_s, 1.0), INVITE_LIFETIME_S_MAX))
         owner = bytes(member.owner) if same_owner else b""
-        others = [
-            format_address(contact.address)
-            for contact in self.node.contacts()
-            if contact.id != member.identity.id
-        ]
-        addresses = (self.address(), *others[: INVITE_ADDRESSES - 1])
         try:
             invite, grant = make_invite(
                 member,
-                addresses,
+                self.addresses(),
                 ROLES[role],
                 owner,
                 uses,

@@ -162,7 +162,7 @@ class MemberCommands:
         """Return a new recovery key, with which any machine can be made an admin."""
         self._need_admin("export a recovery key")
         addresses = [
-            parse_address(self.admission.address()),
+            parse_address(self.admission.addresses()[0]),
             *(contact.address for contact in self.node.contacts()),
         ]
         with _recording():

@@ -23,12 +23,13 @@ import trio
 
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
-from dht.network import Address
+from dht.network import Address, Network
 from dht.supervision import Overseer
 from grid.peer.home import Home
 from grid.peer.members.admission import Admission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
+from grid.peer.members.invite_addresses import for_invite
 from grid.peer.members.membership import load_roster, save
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.short_codes import ShortCodes
@@ -63,6 +64,7 @@ class Members:
     membership: Membership
     bootstrap: list[Address]
     profile: Profile
+    network: Network
     node: Node
     mesh: Mesh
     jobs: JobRegistry
@@ -87,7 +89,12 @@ class Members:
         )
         self._disagreeing: set[PeerId] = set()
         self.admission = Admission(
-            member, self.node, sync, home.invites, lambda: profile.address, self.invite_used
+            member,
+            self.node,
+            sync,
+            home.invites,
+            lambda: for_invite(profile, self.node, mesh, self.network),
+            self.invite_used,
         )
         self.renewal = Renewal(
             member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng

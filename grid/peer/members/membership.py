@@ -16,7 +16,9 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import Final
 
 from dht.core.identity import Identity
 from dht.core.invite import Invite, InviteError
@@ -31,17 +33,40 @@ from grid.protocol.codec import CodecError
 from grid.replication import aside
 from grid.storage.disk import write_file
 from grid.transport.errors import JoinError
-from grid.transport.join import join
+from grid.transport.join.applicant import Applicant, Joined
+from grid.transport.join.failures import UNANSWERED
+
+KNOWN_MAX: Final = 32
+"""The number of members' addresses that are saved with the membership. The newest are kept."""
+COMPANY_S: Final = 20.0
+"""With `--wait`, a starting peer waits this long for a connection to another member."""
+ALONE_NOTE: Final = (
+    "No other member has connected yet. On a member that can dial this machine, type: "
+    "grid admit HOST[:PORT]"
+)
+UNANSWERED_HINT: Final = (
+    "if you know another address of a member, type: grid join --via HOST[:PORT] - <<<INVITE. "
+    "If the inviting machine can dial this one instead, type here: grid join --wait - <<<INVITE, "
+    "and there the line that it prints: grid admit HOST[:PORT]"
+)
 
 
 async def enrol(
-    home: Home, invite_text: str | None, identity: Identity, network: Network, name: str = ""
+    home: Home,
+    invite_text: str | None,
+    identity: Identity,
+    network: Network,
+    name: str = "",
+    via: Sequence[Address] = (),
+    ask: Callable[[Applicant], Awaitable[Joined]] = Applicant.dial,
 ) -> tuple[Membership, list[Address]]:
     """Return this machine's membership, and the addresses of other members.
 
     A saved membership is used if there is one. Otherwise the machine joins with the invite, or
-    founds a new grid if there is no invite. Raises ControlError if the invite can't be used, and
-    ConfigError if the home is unusable.
+    founds a new grid if there is no invite. The addresses in `via` are tried first, and are saved
+    for later starts. `ask` obtains the admission, and raises JoinError if it can't.
+
+    Raises ControlError if the invite can't be used, and ConfigError if the home is unusable.
     """
     saved = load(home, identity)
     invite = _invite(invite_text) if invite_text else None
@@ -56,17 +81,19 @@ async def enrol(
                 "join from another home: grid join --home DIR; or leave the old grid: grid "
                 "leave --forget",
             )
-        return membership, [
-            *(parse_address(text) for text in (invite.addresses if invite else ())),
-            *known,
-        ]
+        if via:
+            known = _newest(*via, *known)
+            save(home, membership, known)
+        listed = map(parse_address, invite.addresses if invite else ())
+        return membership, list(dict.fromkeys([*listed, *known]))
     if invite is not None:
         try:
-            membership, known, roster = await join(
-                network, invite, identity, time.time(), name=name
-            )
+            applicant = Applicant(network, invite, identity, time.time(), name=name, via=via)
+            membership, known, roster = await ask(applicant)
         except JoinError as error:
-            raise ControlError(error.code, str(error)) from None
+            hint = UNANSWERED_HINT if error.code in UNANSWERED else ""
+            raise ControlError(error.code, error.text, hint) from None
+        known = _newest(*known, *via)
         write_file(home.roster, roster.dump())
     else:
         root, now_s = Identity.generate(), time.time()
@@ -77,6 +104,10 @@ async def enrol(
         )
     save(home, membership, known)
     return membership, known
+
+
+def _newest(*addresses: Address) -> list[Address]:
+    return list(dict.fromkeys(addresses))[:KNOWN_MAX]
 
 
 def identity_of(home: Home) -> Identity:
@@ -221,6 +252,7 @@ def forget_grid(home: Home) -> None:
         home.roster,
         home.invites,
         home.machines,
+        home.admitted,
         home.out,
         home.path / "root",
     ):

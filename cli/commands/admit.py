@@ -1,0 +1,42 @@
+"""Implements `grid admit`, with which a member dials a machine that waits to join."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import clean, short
+from cli.options import Debug, Json, open_client
+from grid.peer.home import parse_remote
+
+
+def admit(
+    address: Annotated[
+        str,
+        typer.Argument(
+            metavar="HOST[:PORT]",
+            help="An address of the machine on which grid join waits.",
+            show_default=False,
+        ),
+    ],
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Dial a machine that can't reach this one, and let it join.
+
+    The machine still needs an invite. There, type: grid join --wait - <<<INVITE
+    """
+    parse_remote(address)
+    _home, client = open_client()
+    with client:
+        for _name, data, _body in (stream := client.stream("admit", address=address)):
+            if not json:
+                console.say(str(data.get("text", "")), "dim")
+    done = stream.result
+    if json:
+        console.record(done)
+        return
+    what = "has joined the grid" if done["joined"] else "is a member already, and is connected"
+    console.say(f"{clean(done['name'])} ({short(done['id'])}) {what}")

@@ -1,0 +1,104 @@
+"""Joins a grid while waiting for `grid admit`, and tells the user the line to type.
+
+This happens in the command's own process, before the peer starts in whichever way the user chose.
+Ending the command therefore ends the wait, and leaves no process behind.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from cli.display.console import console
+from cli.display.text import clean
+from dht.address import DEFAULT_PORT, UNSPECIFIED, Address, format_address
+from dht.network import Listener, Network, RealNetwork
+from grid.peer.home import Home, JoinOptions, parse_advertised
+from grid.peer.members.invite_addresses import useful
+from grid.peer.members.membership import enrol, identity_of
+from grid.peer.network.listening import open_port
+from grid.transport.errors import JoinError
+from grid.transport.join.applicant import Applicant, Joined
+from grid.transport.join.waiting import wait
+
+TERMINAL_WAIT_S: Final = 600.0
+"""On a terminal, `grid join` waits for this long without being asked to."""
+
+
+def join_or_wait(home: Home, options: JoinOptions) -> JoinOptions:
+    """Make the home a member, unless it is one. Return the options for starting its peer.
+
+    Raises ControlError.
+    """
+    if home.joined:
+        return options
+    with home.lock():
+        try:
+            trio.run(enrol_waiting, home, home.settle(options, save=False), RealNetwork())
+        # Ctrl-C or a closed stdout arrives inside the groups of trio's nurseries.
+        except BaseExceptionGroup as group:
+            error: BaseException = group
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            raise error from None
+    return replace(options, invite=None, wait=True)
+
+
+async def enrol_waiting(home: Home, options: JoinOptions, network: Network) -> None:
+    """Join with the invite in the settled `options`, while listening on the peer's future port."""
+    listener: Listener
+
+    async def bind(address: Address) -> Address:
+        nonlocal listener
+        # The peer will need the port for UDP as well.
+        probe = await network.open_datagram(address)
+        probe.close()
+        listener = await network.listen_stream((address[0], probe.address[1]))
+        return listener.address
+
+    def stalled(error: JoinError) -> None:
+        _announce(error.text, _own_addresses(listener.address, options, network), options.wait)
+
+    async def ask(applicant: Applicant) -> Joined:
+        await open_port(home, options, bind)
+        async with aclosing(listener):
+            patience_s = math.inf if options.wait else TERMINAL_WAIT_S
+            return await wait(applicant, listener, patience_s, stalled)
+
+    name = options.name or ""
+    await enrol(home, options.invite, identity_of(home), network, name, options.via, ask)
+
+
+def _own_addresses(listening: Address, options: JoinOptions, network: Network) -> list[Address]:
+    host, port = listening
+    hosts = [host]
+    if host in UNSPECIFIED:
+        hosts = [each for each in network.own_hosts() if host == "::" or ":" not in each]
+    advertised = [parse_advertised(text, port) for text in options.advertised or ()]
+    offered = [*advertised, *((each, port) for each in hosts or ["127.0.0.1"])]
+    return useful(offered, len(advertised), network.is_bridge)
+
+
+def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None:
+    if console.json:
+        offered = [format_address(address) for address in addresses]
+        console.record({"event": "waiting", "reason": reason, "addresses": offered})
+        return
+    first, *others = (
+        host if port == DEFAULT_PORT else format_address((host, port)) for host, port in addresses
+    )
+    how_long = "until the invite expires" if until_expiry else "for ten minutes"
+    console.say(f"{reason[0].upper()}{clean(reason[1:])}.")
+    console.say(f"Waiting {how_long} (Ctrl-C stops). On the machine that made the invite, type:")
+    console.say(f"  grid admit {first}", "bold")
+    also = f" This one also has {', '.join(others)}." if others else ""
+    console.say(
+        "Give any address at which that machine reaches this one, such as a cloud VM's public "
+        f"address.{also} If you know another address of a member, start again with: "
+        "grid join --via HOST[:PORT] - <<<INVITE",
+        "dim",
+    )
