@@ -3,17 +3,28 @@
 No program can tell which of its addresses another machine can reach. A peer therefore offers all of
 them, and the other side tries them side by side. The order matters only where there is room for a
 few, as in an invite.
+
+Reading the interfaces takes several milliseconds on a machine with containers, and every handshake
+needs the addresses. One reading is therefore reused for `FRESH_S`.
 """
 
 from __future__ import annotations
 
+import functools
 import socket
+import time
+from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import IPv4Interface, IPv6Interface, ip_address
-from typing import Final
+from typing import Final, TypeAlias
 
 import ifaddr
 
+Interface: TypeAlias = IPv4Interface | IPv6Interface
+"""An address together with its subnet."""
+
+FRESH_S: Final = 0.5
+"""The longest time for which a change of the interfaces can go unnoticed."""
 BRIDGES: Final = ("docker", "br-", "virbr", "lxcbr", "lxdbr", "podman", "cni", "veth", "vmnet")
 """The prefixes of the names of interfaces that usually lead only to this machine's own containers
 and virtual machines. Their addresses come last.
@@ -24,23 +35,23 @@ ROUTE_PROBES: Final = ((socket.AF_INET, "192.0.2.1"), (socket.AF_INET6, "2001:db
 """
 
 
-def own_hosts() -> list[str]:
-    """Return this machine's addresses, except loopback and link-local ones.
+def own_interfaces() -> tuple[Interface, ...]:
+    """Return this machine's addresses with their subnets, best first.
 
     The addresses of the default routes come first. Within each rank, IPv4 comes before IPv6.
     """
-    default = _default_hosts()
-    ranked = sorted(
-        (str(each.ip) not in default, name.startswith(BRIDGES), each.version, str(each.ip))
-        for name, each in _interfaces()
-        if not (each.ip.is_loopback or each.ip.is_link_local)
-    )
-    return list(dict.fromkeys(host for *_, host in ranked))
+    return tuple(_interfaces())
+
+
+def own_hosts() -> list[str]:
+    """Return this machine's addresses, best first, except loopback and link-local ones."""
+    addresses = dict.fromkeys(each.ip for each in own_interfaces())
+    return [str(each) for each in addresses if not (each.is_loopback or each.is_link_local)]
 
 
 def is_bridge(host: str) -> bool:
     """Return whether `host` is this machine's address on an interface in `BRIDGES`."""
-    return any(str(each.ip) == host and name.startswith(BRIDGES) for name, each in _interfaces())
+    return any(bridge and str(each.ip) == host for each, bridge in _interfaces().items())
 
 
 def is_near(host: str) -> bool:
@@ -49,20 +60,43 @@ def is_near(host: str) -> bool:
         address = ip_address(host)
     except ValueError:
         return host == "localhost"
-    return address.is_loopback or any(address in each.network for _, each in _interfaces())
+    return address.is_loopback or any(address in each.network for each in own_interfaces())
 
 
-def _interfaces() -> list[tuple[str, IPv4Interface | IPv6Interface]]:
-    return [
-        (
-            adapter.nice_name,
-            IPv4Interface((ip.ip, ip.network_prefix))
-            if isinstance(ip.ip, str)
-            else IPv6Interface((ip.ip[0], ip.network_prefix)),
-        )
-        for adapter in ifaddr.get_adapters()
-        for ip in adapter.ips
-    ]
+def _interfaces() -> Mapping[Interface, bool]:
+    """Map each address, best first, to whether it belongs to one of the `BRIDGES`."""
+    return _read(time.monotonic() // FRESH_S)
+
+
+@functools.lru_cache(maxsize=1)
+def _read(period: float) -> Mapping[Interface, bool]:
+    """Read the interfaces, unless the previous call had the same `period`."""
+    bridged: dict[Interface, bool] = {}
+    for adapter in ifaddr.get_adapters():
+        for ip in adapter.ips:
+            each = (
+                IPv4Interface((ip.ip, ip.network_prefix))
+                if isinstance(ip.ip, str)
+                else IPv6Interface((ip.ip[0], ip.network_prefix))
+            )
+            if each.version == 4 or each.is_link_local or _is_usable(str(each.ip)):
+                bridged[each] = adapter.nice_name.startswith(BRIDGES)
+    default = _default_hosts()
+
+    def rank(each: Interface) -> tuple[bool, bool, int, str]:
+        return str(each.ip) not in default, bridged[each], each.version, str(each.ip)
+
+    return {each: bridged[each] for each in sorted(bridged, key=rank)}
+
+
+def _is_usable(ipv6_host: str) -> bool:
+    """Return False for an address that the kernel lists although it is still checking for a
+    duplicate on the network, or has found one.
+    """
+    with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+        probe.bind((ipv6_host, 0))
+        return True
+    return False
 
 
 def _default_hosts() -> list[str]:

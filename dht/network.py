@@ -215,7 +215,12 @@ class RealNetwork(Network):
 
     async def listen_stream(self, address: Address) -> RealListener:
         sock = await _bind(address, socket.SOCK_STREAM, socket.SOCK_DGRAM)
-        sock.listen(LISTEN_BACKLOG)
+        try:
+            # Two sockets with SO_REUSEADDR can bind one port. The second to listen fails here.
+            sock.listen(LISTEN_BACKLOG)
+        except OSError:
+            sock.close()
+            raise
         return RealListener(sock)
 
     async def open_stream(self, address: Address) -> trio.SocketStream:
@@ -246,6 +251,9 @@ class RealNetwork(Network):
 
 def _address(name: tuple[object, ...]) -> Address:
     host = str(name[0])
+    # A link-local IPv6 address can be answered only together with the number of its interface.
+    if name[3:] and name[3] and "%" not in host:
+        host = f"{host}%{name[3]}"
     return host.removeprefix(IPV4_IN_IPV6) if "." in host else host, int(str(name[1]))
 
 

@@ -146,7 +146,9 @@ class Paths:
         seen = (parse_address(link.channel.hello.seen) for link in self.routes.links.values())
         hosts = Counter(each[0] for each in seen if each and messages.is_endpoint(each))
         own = {link.channel.path.local_host for link in self.routes.links.values()}
-        return [host for host, _ in hosts.most_common() if host not in own][:SEEN_HOSTS_MAX]
+        # A link-local address has a "%" and an interface, and is of no use to other members.
+        others = [host for host, _ in hosts.most_common() if host not in own and "%" not in host]
+        return others[:SEEN_HOSTS_MAX]
 
     # ---- answering ----
 
