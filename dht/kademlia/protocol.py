@@ -368,7 +368,9 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         except Unanswered:
             self.missed(contact, asked_s)
             raise
-        self.heard(contact)
+        # An answer through the tunnel says nothing about the address that was tried.
+        held = self.router.get(contact) if self.rpc.is_tunnelled(contact.id) else None
+        self.heard(held or contact)
         return answer
 
     async def _call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:

@@ -314,6 +314,15 @@ class Rpc:
         self._keep_token(contact, packet)
         return contact
 
+    async def identify(self, address: Address) -> Contact:
+        """Return the peer at `address`, by UDP or else through the tunnel. Raises `Unanswered`."""
+        try:
+            return await self.probe(address)
+        except Unanswered:
+            if (key := await self.tunnel.greet(address)) is None:
+                raise
+            return Contact(key, address)
+
     async def confirm(self, contact: Contact) -> None:
         """Check with one small datagram that `contact` is there. Raises `Unanswered`."""
         await self._exchange(contact, contact.address, Kind.PROBE, b"")

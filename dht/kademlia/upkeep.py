@@ -192,8 +192,10 @@ class Upkeep:
             await self._protocol.call_ping(contact)
         except Unanswered:
             return
-        self._protocol.rpc.states.of(contact.id).advertised = contact.address
-        self._protocol.heard(contact)
+        # An answer through the tunnel says nothing about the address.
+        if not self._protocol.rpc.is_tunnelled(contact.id):
+            self._protocol.rpc.states.of(contact.id).advertised = contact.address
+            self._protocol.heard(contact)
 
     # ---- finding new contacts ----
 
@@ -222,7 +224,9 @@ class Upkeep:
     async def _try(self, address: Address, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
             try:
-                contact = await self._contact_at(address)
+                contact = await self._protocol.rpc.identify(address)
+                if self._protocol.router.get(contact) is not None and self.ready.is_set():
+                    return  # This is a further address of a peer that is a contact already.
                 await self._protocol.call_ping(contact)
             except Unanswered:
                 return
@@ -230,16 +234,6 @@ class Upkeep:
         await self._ask_subtrees(contact)
         self._found_somebody.set()
         self.ready.set()
-
-    async def _contact_at(self, address: Address) -> Contact:
-        """Return the peer at `address`. Raises `Unanswered`."""
-        rpc = self._protocol.rpc
-        try:
-            return await rpc.probe(address)
-        except Unanswered:
-            if (key := await rpc.tunnel.greet(address)) is None:
-                raise
-            return Contact(key, address)
 
     async def look_around(self) -> None:
         """Look up this peer's own id, so that the peer and its neighbours learn of each other."""
