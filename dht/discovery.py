@@ -6,14 +6,16 @@ own subnet.
 
 - An announcement reveals only that a peer exists and on which port. The grid appears as a hash that
   cannot be computed without the grid's id, and the machine's name does not appear.
-- Discovery yields only addresses. The DHT then checks that a member of the grid answers there.
+- Discovery yields only addresses. The DHT then checks that a member of the grid answers there, by
+  UDP or else by TCP.
 - Any machine can announce any address, so only addresses in private ranges or in this machine's own
   networks are contacted.
 - The zeroconf library runs in its own thread with its own event loop, and this module never awaits
-  its coroutines.
+  its coroutines. IPv4 and IPv6 each get an instance of it, because not every system can receive
+  both kinds of multicast on one socket. The two instances send the same announcement.
 - A peer scans only if it has no contacts. It must also know an earlier address of another machine,
   because the scan uses the ports of such addresses. The peer tries one address at a time, and only
-  in private networks to which its machine belongs.
+  by UDP in private IPv4 networks to which its machine belongs.
 """
 
 from __future__ import annotations
@@ -23,11 +25,12 @@ import logging
 import secrets
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.interfaces import Interface, own_interfaces
 from dht.network import Address
 
 if TYPE_CHECKING:
@@ -40,6 +43,7 @@ PRIVATE: Final = (
     IPv4Network("10.0.0.0/8"),
     IPv4Network("172.16.0.0/12"),
     IPv4Network("192.168.0.0/16"),
+    IPv6Network("fc00::/7"),
 )
 LOOK_S: Final = 5.0
 """The interval between checks of this machine's own addresses, which change with its network."""
@@ -53,6 +57,8 @@ dozen.
 """
 MEET_S: Final = 30.0
 """The interval between attempts to contact announced peers that have not answered."""
+STAGGER_S: Final = 0.25
+"""The head start of one address of an announced peer over the next."""
 ALONE_S: Final = 30.0
 """The wait before a scan, which gives multicast and the saved addresses time to find a peer."""
 ASK_AGAIN_S: Final = 600.0
@@ -86,7 +92,8 @@ class Discovery:
         self._host, self._port = listening
         self._node = node
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
-        self._own: list[IPv4Interface] = []
+        self._name = f"{self._tag}-{secrets.token_hex(6)}"
+        self._own: list[Interface] = []
         self._found: dict[str, list[Address]] = {}
         self._announced = trio.Event()
 
@@ -97,47 +104,54 @@ class Discovery:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._meet)
             nursery.start_soon(self._scan)
-            while True:
-                own = self._own = self._own_addresses()
-                zeroconf = await self._announce([str(each.ip) for each in own]) if own else None
-                try:
-                    # No event reports a change of the network interfaces, so they are polled.
-                    while self._own_addresses() == own:  # noqa: ASYNC110
-                        await trio.sleep(LOOK_S)
-                finally:
-                    if zeroconf is not None:
-                        with trio.CancelScope(shield=True):
-                            await trio.to_thread.run_sync(zeroconf.close)
+            for version in (4, 6):
+                nursery.start_soon(self._keep_announcing, version)
 
-    def _own_addresses(self) -> list[IPv4Interface]:
-        """Return the non-loopback IPv4 addresses (with netmasks) on which this peer listens."""
-        import ifaddr
+    def _own_addresses(self) -> list[Interface]:
+        """Return the addresses (with netmasks) on which this peer listens, best first.
 
-        ips = [ip for adapter in ifaddr.get_adapters() for ip in adapter.ips if ip.is_IPv4]
-        found = [IPv4Interface(f"{ip.ip}/{ip.network_prefix}") for ip in ips]
+        Link-local IPv6 addresses are left out, because an announcement can't name their interface.
+        """
         return [
             each
-            for each in found
-            if not each.is_loopback and self._host in ("0.0.0.0", "::", str(each.ip))
+            for each in own_interfaces()
+            if not (each.ip.is_loopback or (each.version == 6 and each.ip.is_link_local))
+            and self._host in ("::", str(each.ip), "0.0.0.0" if each.version == 4 else "::")
         ]
 
     # ---- multicast DNS ----
 
-    async def _announce(self, addresses: list[str]) -> Zeroconf | None:
-        """Start announcing this peer and browsing for others. Close the returned object to stop.
+    async def _keep_announcing(self, version: int) -> None:
+        """Run multicast DNS over one IP version, and restart it when an address changes."""
+        while True:
+            own = self._own = self._own_addresses()
+            hosts = [str(each.ip) for each in own if each.version == version]
+            zeroconf = await self._announce(hosts) if hosts else None
+            try:
+                # No event reports a change of the network interfaces, so they are polled.
+                while set(self._own_addresses()) == set(own):  # noqa: ASYNC110
+                    await trio.sleep(LOOK_S)
+            finally:
+                if zeroconf is not None:
+                    with trio.CancelScope(shield=True):
+                        await trio.to_thread.run_sync(zeroconf.close)
+
+    async def _announce(self, interfaces: list[str]) -> Zeroconf | None:
+        """Start announcing this peer and browsing for others, on the interfaces that have these
+        addresses. Close the returned object to stop.
 
         Return None if multicast DNS cannot be started.
         """
         from zeroconf import (
             Error,
-            IPVersion,
             ServiceBrowser,
             ServiceInfo,
             ServiceStateChange,
             Zeroconf,
         )
 
-        token, own = trio.lowlevel.current_trio_token(), f"{self._tag}-{secrets.token_hex(6)}"
+        token, own = trio.lowlevel.current_trio_token(), self._name
+        addresses = [str(each.ip) for each in self._own]
 
         def changed(zeroconf: Zeroconf, service_type: str, name: str, state_change: object) -> None:
             """Pass a changed announcement on to trio.
@@ -150,16 +164,14 @@ class Discovery:
                     info = ServiceInfo(service_type, name)
                     if state_change is not ServiceStateChange.Removed:
                         info.load_from_cache(zeroconf)
-                    hosts = [*filter(self._is_near, info.parsed_addresses(IPVersion.V4Only))][
-                        :ADDRESSES_MAX
-                    ]
+                    hosts = [*filter(self._is_near, info.parsed_addresses())][:ADDRESSES_MAX]
                     token.run_sync_soon(
                         self._note, name, [(host, info.port) for host in hosts if info.port]
                     )
 
         def start() -> Zeroconf:
             """Start zeroconf. This blocks for about a second."""
-            zeroconf = Zeroconf(interfaces=addresses)
+            zeroconf = Zeroconf(interfaces=interfaces)
             try:
                 ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
                 name, server = f"{own}.{SERVICE}", f"{own}.local."
@@ -175,12 +187,13 @@ class Discovery:
 
         try:
             return await trio.to_thread.run_sync(start)
-        except (OSError, Error) as error:
+        # zeroconf raises RuntimeError for an IPv6 address that the machine has just lost.
+        except (OSError, Error, RuntimeError) as error:
             log.debug("this peer can't be announced on the local network: %s", error)
             return None
 
     def _is_near(self, host: str) -> bool:
-        address = IPv4Address(host)
+        address = ip_address(host)
         return any(
             address in network for network in (*PRIVATE, *(own.network for own in self._own))
         )
@@ -199,16 +212,32 @@ class Discovery:
         while True:
             self._announced = trio.Event()
             asked: set[str] = set()
-            # Trying the address in a false announcement wastes about a second. Always take the
+            # Trying the address in a false announcement wastes some seconds. Always take the
             # newest announcement next, so that a backlog of false ones does not delay a real peer.
             while name := next((name for name in reversed(self._found) if name not in asked), ""):
                 asked = asked.intersection(self._found) | {name}
-                for address in (addresses := self._found[name]):
-                    known = {contact.address for contact in self._node.contacts()}
-                    if not known.intersection(addresses) and await self._node.add(address) is None:
-                        await self._unknown(address)
+                known = {contact.address for contact in self._node.contacts()}
+                if known.isdisjoint(self._found[name]):
+                    await self._race(self._found[name])
             with trio.move_on_after(MEET_S):
                 await self._announced.wait()
+
+    async def _race(self, addresses: list[Address]) -> None:
+        """Try the addresses of one announced peer side by side, until a member answers at one."""
+
+        async def attempt(address: Address) -> None:
+            if await self._node.add(address, or_tcp=True) is None:
+                await self._unknown(address)
+            else:
+                nursery.cancel_scope.cancel()
+
+        # Another machine may have one of our own addresses, such as that of Docker's bridge.
+        own = {(str(each.ip), self._port) for each in self._own}
+        async with trio.open_nursery() as nursery:
+            for address in addresses:
+                if address not in own:
+                    nursery.start_soon(attempt, address)
+                    await trio.sleep(STAGGER_S)
 
     # ---- scanning the subnet ----
 
@@ -226,7 +255,7 @@ class Discovery:
 
     def _neighbourhood(self, ports: list[int]) -> Iterator[Address]:
         for own in self._own_addresses():
-            if own.is_private and not own.is_link_local:
+            if own.version == 4 and own.is_private and not own.is_link_local:
                 network = IPv4Network(
                     (own.ip, max(own.network.prefixlen, PREFIX_MIN)), strict=False
                 )

@@ -285,20 +285,20 @@ class Node:
         raise Unanswered(f"no answer from {format_address(contact.address)} within {timeout_s} s")
 
     async def add(
-        self, address: Address, key: bytes | None = None, chain: Chain = ()
+        self, address: Address, key: bytes | None = None, chain: Chain = (), *, or_tcp: bool = False
     ) -> Contact | None:
         """Ping the peer at `address`, and add it to the routing table if it answers as a member.
 
         Pass the peer's public `key` and certificate `chain` if they are known, which saves
-        requests. Return the contact, or None if no member answered.
+        requests. With `or_tcp`, a peer that doesn't answer by UDP is greeted through the tunnel.
+        Return the contact, or None if no member answered.
         """
         protocol = self._protocol
         try:
             if chain:
                 protocol.introductions.trust.learn(chain, self.clock())
-            contact = (
-                Contact(key, address) if key is not None else await protocol.rpc.probe(address)
-            )
+            find = protocol.rpc.identify if or_tcp else protocol.rpc.probe
+            contact = Contact(key, address) if key is not None else await find(address)
             await protocol.call_ping(contact)
         except (Unanswered, MembershipError):
             return None

@@ -76,3 +76,22 @@ async def test_who_is_not_alone_asks_nobody(
     node = Lonely([("10.0.0.1", 4743)])
     node.met.append(SimpleNamespace(address=("10.0.0.1", 4743)))
     assert await asked(monkeypatch, node, "10.0.0.2/24") == []
+
+
+async def test_dead_addresses_of_an_announced_peer_do_not_delay_a_live_one(
+    autojump_clock: MockClock,
+) -> None:
+    tried: list[str] = []
+
+    async def add(address: Address, *, or_tcp: bool) -> object:
+        tried.append(address[0])
+        if address[0] != "fd00::8":
+            await trio.sleep_forever()
+        return "a contact"
+
+    node = cast(Any, SimpleNamespace(add=add))
+    discovery = Discovery(b"g" * 32, ("::", 4743), node, cast(Any, None))
+    discovery._own = [IPv4Interface("172.17.0.1/16")]
+    with trio.fail_after(1):
+        await discovery._race([(h, 4743) for h in ("172.17.0.1", "10.8.0.8", "fd00::8", "fd00::9")])
+    assert tried == ["10.8.0.8", "fd00::8"]
