@@ -32,7 +32,7 @@ from typing import Final
 import trio
 from trio.abc import HalfCloseableStream
 
-from dht.address import format_address
+from dht.address import format_address, parse_address
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, MembershipError
 from dht.core.rates import Buckets
@@ -83,8 +83,10 @@ from grid.transport.twins import Twins
 log = logging.getLogger(__name__)
 
 JOINER_ADDRESSES_MAX: Final = 16
-"""A joining machine is given the addresses of at most this many members. It finds the other members
-in the DHT.
+"""A joining machine is given at most this many addresses. It finds the other members in the DHT."""
+ADDRESSES_EACH_MAX: Final = 3
+"""The number of one member's addresses that are handed out. It covers a private and a public IPv4
+address, and one of IPv6.
 """
 REVERSE_AFTER_S: Final = 0.25
 """The head start of this peer's dial for a blob connection, before the other peer is asked to dial
@@ -320,16 +322,20 @@ class Mesh:
         """Remember `addresses` as the first to try when `peer` is next dialled."""
         self._book.learn(peer, addresses)
 
-    def _addresses_for_joiner(self) -> list[str]:
-        """Return the addresses of this peer and of some connected members, for a joining
-        machine.
+    def grid_addresses(self) -> list[Address]:
+        """Return addresses of this peer and the connected members, for a machine that is to find
+        the grid from anywhere.
+
+        Every member's best address comes before any member's second, so the list may be cut short.
         """
-        known = [self._book.get(peer)[:1] for peer in self.connected()]
-        addresses = [
-            self.credentials.describe().address,
-            *(format_address(a) for found in known for a in found),
-        ]
-        return [address for address in dict.fromkeys(addresses) if address][:JOINER_ADDRESSES_MAX]
+        own = self.credentials.describe()
+        offered = filter(None, map(parse_address, own.addresses or [own.address]))
+        members = [list(offered), *map(self._book.get, self.connected())]
+        ranked = (each for n in range(ADDRESSES_EACH_MAX) for m in members for each in m[n : n + 1])
+        return list(dict.fromkeys(ranked))
+
+    def _addresses_for_joiner(self) -> list[str]:
+        return [format_address(each) for each in self.grid_addresses()[:JOINER_ADDRESSES_MAX]]
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
         """Connect to `peer` unless it is already connected. Raises PeerUnreachable."""

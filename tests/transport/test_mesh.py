@@ -15,7 +15,7 @@ from dht.core.identity import PeerId
 from grid.transport import mesh as mesh_module
 from grid.transport.channel import initiate
 from grid.transport.errors import PeerUnreachable, Refused, RemoteError
-from grid.transport.hello import PEER
+from grid.transport.hello import PEER, HelloInfo
 from grid.transport.limits import (
     DEAD_S,
     HALF_OPEN_MAX,
@@ -666,3 +666,16 @@ async def test_copies_of_one_machine_agree_who_stays(
         await caller.mesh.look_for_twin(caller.address)  # itself
         assert caller.mesh.twins.displaced.is_set() != caller_is_older
         nursery.cancel_scope.cancel()
+
+
+async def test_the_addresses_for_a_newcomer_take_turns_among_the_members(grid: Grid) -> None:
+    world = World(memory=True)
+    own = HelloInfo(address="own1:1", addresses=tuple(f"own{n}:1" for n in range(1, 6)))
+    inviter = Peer(world, grid.member(2), "inviter", describe=lambda: own)
+    async with peers(world, grid, 1) as (other,), trio.open_nursery() as nursery:
+        await inviter.start(nursery)
+        inviter.mesh.learn(other.id, [("public", 2)])
+        await inviter.mesh.connect(other.id, [other.address])
+        hosts = [host for host, _ in inviter.mesh.grid_addresses()]
+        assert hosts == ["own1", other.name, "own2", "public", "own3"]
+        await inviter.stop()

@@ -20,7 +20,6 @@ from dht.core.membership import Membership, MembershipError, Role
 from dht.core.statements import KEYS_MAX, Admitted, Revocation, signed
 from grid.ipc.control_client import ControlError
 from grid.peer.control import Call, Handler
-from grid.peer.home import parse_address
 from grid.peer.members import recovery
 
 if TYPE_CHECKING:
@@ -161,10 +160,8 @@ class MemberCommands:
     async def export_key(self, call: Call) -> Any:
         """Return a new recovery key, with which any machine can be made an admin."""
         self._need_admin("export a recovery key")
-        addresses = [
-            parse_address(self.admission.addresses()[0]),
-            *(contact.address for contact in self.node.contacts()),
-        ]
+        contacts = (contact.address for contact in self.node.contacts())
+        addresses = list(dict.fromkeys([*self.sync.mesh.grid_addresses(), *contacts]))
         with _recording():
             key, text = recovery.export_key(self.membership, self.sync, addresses)
         return {"id": key.hex(), "key": text, "told": await self.sync.spread()}
