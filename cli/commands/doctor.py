@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import sys
 import time
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from cli.options import Debug, Json
 from cli.peer_process import unreadable
 from grid.ipc import release
 from grid.ipc.control_client import Client, ControlError, NoPeer
-from grid.peer.home import Home, parse_address
+from grid.peer.home import Home
 from grid.platform import features
 from grid.platform.memory import has_memfd
 
@@ -172,24 +171,17 @@ def _sandbox() -> Check:
 
 
 def _ports(home: Home) -> Check:
-    from grid.peer.home import JoinOptions
+    import trio
 
-    listen = home.settle(JoinOptions(), save=False).listen or ""
-    host, port = parse_address(listen)
-    for kind, what in ((socket.SOCK_STREAM, "TCP"), (socket.SOCK_DGRAM, "UDP")):
-        try:
-            family, _, _, _, address = socket.getaddrinfo(
-                host, port, type=kind, flags=socket.AI_PASSIVE
-            )[0]
-            with socket.socket(family, kind) as probe:
-                if kind == socket.SOCK_STREAM:
-                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind(address)
-        except OSError as error:
-            return Check(
-                "ports",
-                False,
-                f"{what} {listen}: {error.strerror}",
-                "choose another port: grid join --listen HOST:PORT",
-            )
-    return Check("ports", True, f"TCP and UDP {listen} are free")
+    from dht.address import format_address
+    from dht.network import RealNetwork
+    from grid.peer.home import ConfigError, JoinOptions
+    from grid.peer.network.listening import free_address
+
+    try:
+        found = trio.run(free_address, home, home.settle(JoinOptions(), save=False), RealNetwork())
+    except ConfigError as error:
+        return Check(
+            "ports", False, error.message, "choose another port: grid join --listen HOST:PORT"
+        )
+    return Check("ports", True, f"TCP and UDP {format_address(found)} are free")

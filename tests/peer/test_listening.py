@@ -15,7 +15,8 @@ from cli.peer_process.join_options import as_arguments, checked_advertised
 from dht.address import Address
 from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.peer.members.profile import Profile
-from grid.peer.network.listening import NEXT_PORTS_MAX, open_port, port_note
+from grid.peer.network.listening import NEXT_PORTS_MAX, free_address, open_port, port_note
+from simulations.doubles.network import MemoryNetwork
 
 ANY_PORT = 50_000
 """The port that the pretended system picks for port 0."""
@@ -59,6 +60,15 @@ async def test_port_0_prefers_the_last_port(home: Home) -> None:
 async def test_the_search_for_a_port_ends(home: Home) -> None:
     with pytest.raises(ConfigError, match="any port from 4743 to 4842"):
         await port_of(home, *range(4743, 4743 + NEXT_PORTS_MAX))
+
+
+async def test_a_check_of_the_port_leaves_no_trace(home: Home) -> None:
+    host = MemoryNetwork().host("shared")
+    await host.listen_stream(("::", 4743))
+    await host.open_datagram(("::", 4744))
+    options = home.settle(JoinOptions(), save=False)
+    assert [await free_address(home, options, host) for _ in range(2)] == [("::", 4745)] * 2
+    assert home.last_port == 0
 
 
 def test_only_an_unexpected_port_is_explained(home: Home) -> None:

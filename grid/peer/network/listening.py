@@ -14,6 +14,7 @@ import functools
 import math
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -95,12 +96,16 @@ async def listen(
 
 
 async def open_port(
-    home: Home, options: JoinOptions, bind: Callable[[Address], Awaitable[Address]]
+    home: Home,
+    options: JoinOptions,
+    bind: Callable[[Address], Awaitable[Address]],
+    *,
+    remember: bool = True,
 ) -> Address:
     """Call `bind` with each address that `options` allow until it succeeds, and return its result.
 
-    `bind` returns the address that it has bound, or raises OSError. Raises ConfigError if no
-    address works.
+    `bind` returns the address that it has bound, or raises OSError. With `remember`, a port that
+    was chosen here is saved for the next start. Raises ConfigError if no address works.
     """
     host, wanted = parse_address(options.listen or "")
     ports = [*range(wanted, wanted + NEXT_PORTS_MAX)] if options.listen_is_default else [wanted]
@@ -113,7 +118,7 @@ async def open_port(
         except* OSError as errors:
             error = _first(errors)
         else:
-            if may_choose:
+            if may_choose and remember:
                 home.remember_port(address[1])
             return address
     what = format_address((host, wanted))
@@ -124,6 +129,17 @@ async def open_port(
         f"can't serve at {what}: {error.strerror or error}",
         "choose another port with --listen HOST:PORT (port 0 picks any free port)",
     )
+
+
+async def free_address(home: Home, options: JoinOptions, network: Network) -> Address:
+    """Return the address that a peer would listen on if it started now. Raises ConfigError."""
+
+    async def bind(address: Address) -> Address:
+        async with aclosing(await network.listen_stream(address)) as listener:
+            (await network.open_datagram(listener.address)).close()
+            return listener.address
+
+    return await open_port(home, options, bind, remember=False)
 
 
 def _first(error: OSError | ExceptionGroup[OSError]) -> OSError:
