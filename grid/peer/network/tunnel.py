@@ -2,10 +2,25 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Final
+
+import trio
+
 from dht.address import Address
 from dht.core.identity import PeerId
 from dht.kademlia.tunnel import Tunnel
+from grid.transport.errors import PeerUnreachable
 from grid.transport.mesh import Mesh
+
+ROUTE_S: Final = 2.0
+"""The time for which a peer that has not answered may get a route by itself, before it is dialled.
+
+A machine that starts behind a NAT hears of all members by UDP a moment before it is connected to
+its relays. If it dialled them at once, each pair of machines would end up with a circuit.
+"""
+WAITING_MAX: Final = 256
+"""The maximum number of peers that wait for a route. Others get their turn when they fail again."""
 
 
 class MeshTunnel(Tunnel):
@@ -13,12 +28,22 @@ class MeshTunnel(Tunnel):
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
+        self._waiting: set[PeerId] = set()
 
     def send(self, peer: PeerId, datagram: bytes, attempt: int) -> None:
         self._mesh.paths.datagrams.send(peer, datagram, attempt)
 
     def open(self, peer: PeerId, address: Address) -> None:
-        self._mesh.connect_soon(peer, [address])
+        if peer not in self._waiting and len(self._waiting) < WAITING_MAX:
+            with suppress(PeerUnreachable):  # The mesh has stopped.
+                self._mesh.running.start_soon(self._dial_unless_routed, peer, address)
+                self._waiting.add(peer)
+
+    async def _dial_unless_routed(self, peer: PeerId, address: Address) -> None:
+        await trio.sleep(ROUTE_S)
+        self._waiting.remove(peer)
+        if not self._mesh.paths.relays_to(peer):
+            self._mesh.connect_soon(peer, [address])
 
     async def greet(self, address: Address) -> bytes | None:
         hello = await self._mesh.greet(address)

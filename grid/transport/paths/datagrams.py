@@ -53,7 +53,7 @@ class Datagrams:
     def hear(self, link: Link, note: Datagram | RelayedDatagram) -> None:
         """Handle a datagram that has arrived on `link`."""
         carrier = link.channel.peer
-        link.last_used = trio.current_time()
+        _note_use(link)
         if isinstance(note, Datagram) and note.target != self._me:
             onward = self._routes.neighbour(PeerId(note.target))
             if onward and self._relays() and self._forwarded.allows(carrier, trio.current_time()):
@@ -67,5 +67,15 @@ class Datagrams:
 
 def _post(link: Link, note: Datagram | RelayedDatagram) -> None:
     if len(link.outbox) < QUEUED_FRAMES_MAX:
-        link.last_used = trio.current_time()
+        _note_use(link)
         link.outbox.offer(Frame(PATH_NOTE, 0, codec.encode(note)))
+
+
+def _note_use(link: Link) -> None:
+    """Keep a link from being closed as idle, unless it has come about through a relay.
+
+    That relay can carry the datagrams as well. The DHT's pings never end, so they would otherwise
+    keep every circuit open for good.
+    """
+    if link.channel.path.repeatable:
+        link.last_used = trio.current_time()
