@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import errno
 import posixpath
-from typing import Annotated
+from contextlib import suppress
+from typing import Annotated, Any
 
 import typer
 
@@ -78,7 +79,25 @@ def _noted(found: fs.Listing) -> fs.Listing:
     """Warn the user if the listing may be out of date, and return it."""
     if found.stale:
         console.say(fs.STALE, "yellow")
+        name_unreachable()
     return found
+
+
+def name_unreachable() -> None:
+    """Warn the user of the machines that are running but can't be reached, if there are any."""
+    # A peer of an earlier release doesn't know this request.
+    with suppress(OSError):
+        _say_unreachable(fs_link.ask(file_requests.Unreachable()))
+
+
+def _say_unreachable(machines: list[dict[str, str]]) -> None:
+    for each in machines:
+        console.say(
+            clean(f"{each['name']} is running but can't be reached from here: {each['why']}"),
+            "yellow",
+        )
+    if machines:
+        console.say("To find out what would help, type: grid doctor", "yellow")
 
 
 def ls(
@@ -95,8 +114,10 @@ def ls(
     debug: Debug = False,
 ) -> None:
     """List the grid's files."""
+    stale = False
     try:
-        found: list[fs.Info] = _noted(fs.ls(url, recursive))
+        listing = _noted(fs.ls(url, recursive))
+        found, stale = list(listing), listing.stale
     except FileNotFoundError:
         if not has_magic(url):
             raise
@@ -108,6 +129,8 @@ def ls(
         ]
     if json:
         console.record({"files": [_record(info) for info in found]})
+    elif not found and stale:
+        console.say("The machines within reach know of no files. See: grid fsck")
     elif not found:
         console.say("The grid has no files. Store some: grid put PATH grid://")
     elif long:
@@ -228,6 +251,14 @@ def fsck(
             "good. The list on the remaining machines then becomes the valid one.",
         ),
     ] = False,
+    create: Annotated[
+        bool,
+        typer.Option(
+            "--create",
+            help="Use this to store the grid's first file while most machines are switched off. "
+            "Any files that they have are merged in when they return.",
+        ),
+    ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -236,7 +267,7 @@ def fsck(
     The command fails if a file can't be read.
     """
     console.busy("checking")
-    report = fs_link.ask(file_requests.Check(scrub, accept_loss))
+    report = fs_link.ask(file_requests.Check(scrub, accept_loss, create))
     if json:
         console.record(report)
     else:
@@ -262,11 +293,23 @@ def fsck(
                 f"{plural(lost, 'file')} without a good copy on any reachable machine, "
                 f"such as {names}"
             )
-        if report["stale"]:
-            console.say(
-                f"{fs.STALE}, and no space is freed. If those machines are permanently lost: "
-                "grid fsck --accept-loss",
-                "yellow",
-            )
+        _explain_absence(report)
     if report["unavailable"]:
         raise typer.Exit(FAILED)
+
+
+def _explain_absence(report: dict[str, Any]) -> None:
+    """Name the machines that a report of `grid fsck` lacks, and say what to do about them."""
+    # A peer of an earlier release reports neither list.
+    absent, unreachable = report.get("absent"), report.get("unreachable", [])
+    if report["stale"]:
+        console.say(f"{fs.STALE}, and no space is freed.", "yellow")
+    _say_unreachable(unreachable)
+    if unreachable:
+        return
+    if absent and (report["stale"] or report["unavailable"]):
+        console.say(clean(f"There is no answer from {listed(absent)}."), "yellow")
+    if report["stale"] and any(peer["keeps_names"] for peer in report["peers"]):
+        console.say("If those machines are permanently lost: grid fsck --accept-loss", "yellow")
+    elif report["stale"]:
+        console.say("To begin grid:// without them: grid fsck --create", "yellow")

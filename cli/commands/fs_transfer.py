@@ -18,7 +18,7 @@ from typing import IO, Annotated
 
 import typer
 
-from cli.commands.fs import NoClobber, Urls, is_folder, matches, remote
+from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
 from cli.display.console import console
 from cli.display.text import bar, format_size, plural
 from cli.errors import UsageError
@@ -26,6 +26,8 @@ from cli.options import Debug, Json
 from grid.api.remote_files import fs
 from grid.peer.home import Home
 
+COPIES = 3
+"""The number of copies that a file gets if enough machines are within reach."""
 READ_BYTES = 4 << 20
 GETS_AT_ONCE = 4
 """The number of parallel downloads. Running several at once hides the latency of small files."""
@@ -126,6 +128,8 @@ def put(
             "see grid fsck",
             "yellow",
         )
+    if copies < COPIES:
+        name_unreachable()
 
 
 def _name(source: str) -> str:

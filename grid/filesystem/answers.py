@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from dht.core.identity import PeerId
@@ -70,12 +70,17 @@ def _rows(state: Catalogue, path: str, depth: int) -> list[Row]:
 
 
 def health(
-    state: Catalogue, statuses: Mapping[PeerId, Status], asker: PeerId, stale: bool
+    state: Catalogue,
+    statuses: Mapping[PeerId, Status],
+    asker: PeerId,
+    stale: bool,
+    cut_off: Collection[PeerId] = (),
 ) -> Health:
     """Count the files that have too few copies, or none, on the peers in `statuses`.
 
     `statuses` contains the peers that currently answer. The result also counts the files that would
-    be lost if `asker` left the grid.
+    be lost if `asker` left the grid. A file is also unavailable if `asker` can't read it, because
+    its copies are all on the peers in `cut_off`.
     """
     wanted = min(COPIES, sum(status.stores for status in statuses.values()))
     contents = [state.contents[file.blob] for file in state.files.values()]
@@ -86,7 +91,7 @@ def health(
         only_here += count * (
             asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders)
         )
-        if not holders:
+        if all(peer in cut_off for peer in holders):
             lost.add(known)
     unavailable = [
         path

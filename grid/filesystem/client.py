@@ -11,6 +11,9 @@ status. This is called a survey.
   with the most up-to-date log answers, and marks its answer as possibly stale.
 - If no replica is reachable but some peer remembers that a catalogue exists, the request fails. The
   file system must not appear empty merely because its machines are switched off.
+- For the same reason, a peer that finds no sign of a catalogue must have asked enough of the grid
+  (see `_is_conclusive`). Otherwise it creates none, and its empty listings are marked as stale. A
+  machine that has joined and reaches nobody gives no listing at all.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from dht.core.identity import PeerId
 from grid.filesystem import witnesses
 from grid.filesystem.events import Content, Operation, Outcome
 from grid.filesystem.group import Group
-from grid.filesystem.messages import Commit, Count, Found, List, Locate
+from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Status
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.protocol.signed import Signed
 
@@ -50,9 +53,10 @@ STALE_S: Final = 1.0
 """If the catalogue has no leader, queries go to one of its replicas for this long. Then the peers
 are surveyed again.
 """
-UNREACHABLE: Final = (
-    "the machines that store the catalogue of grid:// don't answer: start one of them "
-    "(if they are lost for good, type: grid fsck --accept-loss)"
+IF_LOST: Final = "Start one of them. If they are lost for good, type: grid fsck --accept-loss"
+IF_UNUSED: Final = (
+    "Start the other machines or, if they are running, type: grid doctor. "
+    "To begin grid:// without them, type: grid fsck --create"
 )
 
 
@@ -66,6 +70,8 @@ class CatalogueClient:
         """A function that returns the signed proof that this peer runs tasks of a given job. A peer
         that is not allowed to submit jobs needs that proof to write files.
         """
+        self.is_conclusive = True
+        """False if the last search for a catalogue reached too few members to rule one out."""
         self._peers = peers
         self._group = group
         self._stale: tuple[PeerId, float] | None = None
@@ -90,26 +96,55 @@ class CatalogueClient:
                 )
         return []
 
-    async def ensure(self, anyway: bool = False) -> None:
+    async def ensure(self, anyway: bool = False, *, few: bool = False) -> None:
         """Have the catalogue created if this grid has none. Raises OSError.
 
         With `anyway`, a new catalogue is also created if all replicas of the existing catalogue are
-        unreachable.
+        unreachable. With `anyway` or `few`, it doesn't matter how few members answer.
         """
+        began_s, forced = trio.current_time(), anyway or few
         with trio.move_on_after(WAIT_S):
-            while anyway or await self.ask(List(), Any) is None:
-                with suppress(NoAnswer):
-                    await self._peers.ask(min(await self._peers.survey()), Found(anyway))
-                    anyway = False
-                await trio.sleep(RETRY_S)
+            while forced or await self.ask(List(), Any) is None:
+                if forced or self.is_conclusive:
+                    with suppress(NoAnswer):
+                        await self._peers.ask(min(await self._peers.survey()), Found(anyway))
+                        anyway = forced = False
+                    await trio.sleep(RETRY_S)
+                elif trio.current_time() < began_s + ELECTION_WAIT_S:
+                    await trio.sleep(RETRY_S_MAX)
+                else:
+                    raise self._too_few()
             return
         raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")
+
+    def _too_few(self) -> OSError:
+        return OSError(
+            errno.EHOSTUNREACH,
+            "this machine reaches too few others to tell whether the grid has files. "
+            + self._peers.explain(IF_UNUSED),
+        )
+
+    def _is_conclusive(self, statuses: dict[PeerId, Status]) -> bool:
+        """Return whether a survey has covered enough members that one of them would know of a
+        catalogue.
+
+        That takes a majority, since any two majorities overlap. Exactly half is enough if it
+        includes the grid's creator, so that a grid of two works while the second machine is off.
+        A neighbour's neighbours count as covered, because their leader would have told it. In a
+        large grid, a survey never reaches a majority, so `VOTERS` answers are always enough.
+        """
+        members = self._peers.members
+        covered = statuses.keys() | {
+            peer for peer, via in members.beyond().items() if any(each in statuses for each in via)
+        }
+        lead = len(covered) - sum(peer not in covered for peer in members.all())
+        return lead > 0 or (lead == 0 and members.creator() in covered) or len(statuses) >= VOTERS
 
     async def ask(self, request: Commit | List | Locate | Count, kind: Any) -> Any:
         """Send `request`, retrying as necessary, and return the answer decoded as the type `kind`.
 
-        Returns None if this grid has never had a catalogue. Raises OSError if there is no answer in
-        time.
+        Returns None if no reachable peer has heard of a catalogue. Raises OSError if there is no
+        answer in time.
         """
         began_s, pause_s = trio.current_time(), 0.0
         while (waited_s := trio.current_time() - began_s) < WAIT_S:
@@ -140,8 +175,8 @@ class CatalogueClient:
                 return None
         raise OSError(
             errno.ETIMEDOUT,
-            "the machines that store the catalogue of grid:// did not agree in time: "
-            "see grid status",
+            "the machines that store the catalogue of grid:// did not agree in time. "
+            + self._peers.explain("See: grid status"),
         )
 
     async def is_leader(self, peer: PeerId) -> bool:
@@ -184,7 +219,16 @@ class CatalogueClient:
                 )
                 self._stale = PeerId(best.node.peer), trio.current_time() + STALE_S
         elif not any(status.knows_files for status in statuses.values()):
-            return False
+            self.is_conclusive = self._is_conclusive(statuses)
+            if self.is_conclusive or len(statuses) > 1 or self._peers.members.creator() in statuses:
+                return False
+            # This machine has joined and is alone. It may be about to meet the others.
+            if not patient:
+                raise self._too_few()
         elif not patient:
-            raise OSError(errno.EHOSTUNREACH, UNREACHABLE)
+            raise OSError(
+                errno.EHOSTUNREACH,
+                "the machines that store the catalogue of grid:// don't answer. "
+                + self._peers.explain(IF_LOST),
+            )
         return True

@@ -29,7 +29,7 @@ from grid.filesystem.events import Content, Outcome, Write
 from grid.filesystem.holdings import LEASE_S, TRUST_S
 from grid.filesystem.messages import Check
 from grid.filesystem.node import FileNode
-from grid.filesystem.peers import ANSWER_S, each
+from grid.filesystem.peers import ANSWER_S, NoAnswer, each
 from grid.filesystem.plan import COPIES, Plan
 from grid.filesystem.repair import hold
 from grid.replication.replica import boot_time_s
@@ -43,9 +43,9 @@ NO_ROOM: Final = (
     "grid leave; grid join -d --storage SIZE"
 )
 UNAVAILABLE: Final = (
-    "no reachable machine has a good copy of this file, or the file has just been removed: "
-    "see grid fsck"
+    "no reachable machine has a good copy of this file, or the file has just been removed. "
 )
+TRY_AGAIN: Final = "Try again. If it fails again, type: grid doctor"
 
 
 class Contents:
@@ -121,9 +121,15 @@ class Contents:
         earlier = {blob: plan.kept(content) for blob, content in contents.items()}
         contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
         tried: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}
+        failed: dict[PeerId, None] = {}
 
         async def send(peer: PeerId) -> None:
-            for blob in await hold(peers, peer, plan.fetch[peer]):
+            try:
+                held = await hold(peers, peer, plan.fetch[peer])
+            except NoAnswer:
+                failed[peer] = None
+                return
+            for blob in held:
                 contents[blob] = Content(blob, contents[blob].size, (*contents[blob].holders, peer))
 
         while True:
@@ -143,7 +149,20 @@ class Contents:
         )
         for path, blob in named:
             if not any(alone or peer != peers.me for peer in contents[blob].holders):
-                raise OSError(errno.ENOSPC, NO_ROOM, path)
+                raise self._no_copy(path, [peer for peer in failed if peer != peers.me])
+
+    def _no_copy(self, path: str, failed: list[PeerId]) -> OSError:
+        """Return the error for a file that no other machine took. The peers in `failed` had room
+        for it, but the transfer to them failed.
+        """
+        peers = self._node.peers
+        if failed:
+            text = f"the file could not be sent to {peers.names(failed)}. "
+            return OSError(errno.EHOSTUNREACH, text + peers.explain(TRY_AGAIN, failed), path)
+        if peers.cut_off():
+            text = "the other machines within reach are full, and "
+            return OSError(errno.EHOSTUNREACH, text + peers.explain(TRY_AGAIN), path)
+        return OSError(errno.ENOSPC, NO_ROOM, path)
 
     async def read(
         self, blob: BlobId, size: int, offset: int, length: int, into: Path | None
@@ -159,10 +178,9 @@ class Contents:
         await node.scrubber.check(blob)
         if (path := await self._here(blob)) is not None:
             return path
+        holders = await node.catalogue.holders(blob)
         with suppress(BlobUnavailable):
-            return await self._fetch(
-                blob, size, offset, length, into, await node.catalogue.holders(blob)
-            )
+            return await self._fetch(blob, size, offset, length, into, holders)
         # All listed copies may be damaged, or the list of holders may be out of date. We ask every
         # peer to repair its copy, and then try them all.
         everybody = list(await node.peers.survey())
@@ -174,7 +192,7 @@ class Contents:
             return await self._store.path(blob) or await self._fetch(
                 blob, size, offset, length, into, everybody
             )
-        raise OSError(errno.EIO, UNAVAILABLE)
+        raise OSError(errno.EIO, UNAVAILABLE + node.peers.explain("See: grid fsck", holders))
 
     def relinked(self, name: bytes, before_ns: int, after_ns: int) -> None:
         """Record that a blob's ctime has changed only because this peer added or removed a hard
@@ -215,7 +233,8 @@ class Contents:
         holders: list[PeerId],
     ) -> Path:
         fetcher = self._node.fetcher
-        holders = [peer for peer in holders if peer != self._node.peers.me]
+        skipped = {self._node.peers.me, *self._node.peers.members.cut_off()}
+        holders = [peer for peer in holders if peer not in skipped]
         if into is None or size <= CHUNK_BYTES:
             return await fetcher.fetch(blob, size, holders)
         await fetcher.fetch_part(blob, size, holders, offset, length, into)

@@ -6,8 +6,16 @@ one `Group` object, which creates, loads and deletes the replica on that peer. O
 `Group` object also adds and removes members. The object bases its decisions on surveys, in which it
 asks all reachable peers for their status.
 
-Founding: the catalogue is created when the first file is written. To avoid two catalogues, only the
-reachable peer with the lowest id creates it, and only if no reachable peer has heard of one.
+Founding: the catalogue is created when the first file is written. Three rules avoid a second one:
+
+- The writer must reach enough of the grid to know that there is none yet (see `client.py`).
+- The writer asks the reachable peer with the lowest id, which creates the catalogue only if no
+  reachable peer has heard of one.
+- A peer that is asked by one founder tells all others that the grid has files. Suppose that A and C
+  reach only B, and that each has a lower id than B. Only the one that asks B first goes ahead.
+
+Leading: every writer needs a connection to the leader. A leader that can't reach a running member
+therefore resigns in favour of a voter with more connections, which is B in the example.
 
 Branching: Raft stops when most replicas are unreachable, but users still need their files. After
 `ALONE_S` without a leader, the survivor with the most up-to-date log therefore founds a new group
@@ -78,6 +86,10 @@ SILENT_S: Final = 10.0
 """A member that has not answered for this long may be removed from the group. A peer that merely
 restarts is back sooner.
 """
+FOUNDING_S: Final = 8.0
+"""The time for which a peer holds back other founders. It covers the first founder's survey, which
+may wait for a dead peer. It is shorter than the time for which a writer waits for a catalogue.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -109,6 +121,8 @@ class Group:
         self._alone_s = 0.0
         self._unread = False
         """True if a log on disk could not be opened yet. No new replica may overwrite that log."""
+        self._founder: tuple[PeerId, float] | None = None
+        """The peer that is about to create the catalogue, and the time until which it may."""
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
@@ -133,6 +147,17 @@ class Group:
             and standing.rank < self.replica.standing.rank
         ):
             self.wake()
+
+    def expects_other_founder(self, peer: PeerId, *, founding: bool) -> bool:
+        """Return whether a peer other than `peer` is about to create the catalogue. If none is, and
+        `peer` says that it is `founding`, it becomes the expected founder.
+        """
+        now_s = trio.current_time()
+        if self._founder is not None and self._founder[0] != peer and now_s < self._founder[1]:
+            return True
+        if founding:
+            self._founder = peer, now_s + FOUNDING_S
+        return False
 
     def mail(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to the local replica, if that is its addressee. Raises CodecError."""
@@ -208,19 +233,18 @@ class Group:
         self._unread = False
 
     async def found(self, anyway: bool) -> bool:
-        """Create an empty catalogue if this peer is the one that should found it. Return whether
-        this peer has a replica.
+        """Create an empty catalogue if the grid has none. Return whether this peer has a replica.
 
-        Nothing is created if a reachable peer has a replica, or has a lower id than this peer.
-        Unless `anyway` is set, nothing is created if a peer remembers an earlier catalogue.
+        Nothing is created if a reachable peer has a replica. Unless `anyway` is set, nothing is
+        created if a peer remembers an earlier catalogue or expects another founder.
         """
         async with self.lock:
-            statuses = await self._peers.survey()
+            statuses = await self._peers.survey(founding=True)
             exists = any(
                 status.standing or (status.knows_files and not anyway)
                 for status in statuses.values()
             )
-            if not (exists or self._unread) and min(statuses) == self._peers.me:
+            if not (exists or self._unread):
                 await self._create(Catalogue())
             return self.replica is not None
 
@@ -371,6 +395,8 @@ class Group:
             )
             replica.complete = await _repair_members(replica, self._peers, statuses)
             await self._confirm(replica, statuses)
+            if replica.complete and self._peers.cut_off():
+                _resign_to_better_connected(replica, statuses, self._peers.me)
 
     async def _branch(self, replica: CatalogueReplica) -> None:
         log.warning(
@@ -441,6 +467,17 @@ def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
         break_tie=max,
     )
     return verdict.step is survey.Step.OPEN
+
+
+def _resign_to_better_connected(
+    replica: CatalogueReplica, statuses: dict[PeerId, Status], me: PeerId
+) -> None:
+    """Hand the leadership to the voter with the most connections, if that has more than `me`."""
+    voters = (PeerId(node.peer) for node in replica.raft.log.config.voters)
+    counts = {peer: statuses[peer].connections for peer in voters if peer in statuses}
+    best = max(counts, key=counts.__getitem__, default=me)
+    if statuses[best].connections > statuses[me].connections and not statuses[best].leaving:
+        replica.loop.push(fx.Resign((best,)))
 
 
 async def _repair_members(

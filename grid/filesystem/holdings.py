@@ -34,11 +34,18 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.filesystem.events import Content
-from grid.filesystem.peers import each
+from grid.filesystem.peers import NoAnswer, each
 from grid.platform.files import uncache
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs import disk as files
-from grid.storage.blobs.blob import BLOB_ERRORS, CHUNK_BYTES, BlobId, blob_id_from_hex, chunk_count
+from grid.storage.blobs.blob import (
+    BLOB_ERRORS,
+    CHUNK_BYTES,
+    BlobId,
+    BlobUnavailable,
+    blob_id_from_hex,
+    chunk_count,
+)
 from grid.storage.blobs.disk import allocated
 from grid.storage.blobs.fetch import Fetcher
 
@@ -159,12 +166,14 @@ class Holdings:
             :INVENTORY_MAX
         ]
 
-    async def hold(self, contents: Sequence[Content]) -> list[BlobId]:
+    async def hold(self, contents: Sequence[Content], *, strict: bool = False) -> list[BlobId]:
         """Download and keep copies of `contents`, as far as the quota allows.
 
-        Return the blobs that are safely on the disk. A blob that cannot be downloaded is left out.
-        Raises OSError.
+        Return the blobs that are safely on the disk. All others are left out. With `strict`, a
+        failed download raises NoAnswer instead, after the other blobs have been stored, so that the
+        caller doesn't blame this peer's disk for it. Raises OSError.
         """
+        failures: list[Exception] = []
         held: list[BlobId] = []
         pins = f"hold:{self._rng.getrandbits(64)}"
         bulk = sum(content.size for content in contents) > BULK_BYTES
@@ -198,6 +207,7 @@ class Holdings:
                     "this machine could not store a copy of blob %s: %s", blob.hex()[:12], error
                 )
                 self._reserved_bytes -= reserved.pop(blob)
+                failures.append(error)
 
         async def secure() -> None:
             async for first in arrived:
@@ -223,6 +233,8 @@ class Holdings:
             self._reserved_bytes -= sum(reserved.values())
             self.store.unpin(pins)
         await self.store.disk.run(files.sync_folder, self.store.disk, self.folder / "held")
+        if strict and any(isinstance(error, BlobUnavailable) for error in failures):
+            raise NoAnswer("the peer could not download a file from its holders")
         return held
 
     def _secure(self, batch: list[_Fetched], temp: Path) -> list[tuple[BlobId, os.stat_result]]:

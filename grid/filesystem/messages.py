@@ -89,7 +89,8 @@ class Status(_Value, frozen=True):
     standing: Standing | None
     knows_files: bool
     """True if the file system's service has started on the peer. Other peers take this as a sign
-    that the grid has, or once had, a catalogue.
+    that the grid has, or once had, a catalogue. It is also true while the peer expects a third peer
+    to found the catalogue (see `Survey`).
     """
     leaving: bool
     used_bytes: int
@@ -103,6 +104,8 @@ class Status(_Value, frozen=True):
     """The members of the catalogue's replica group, as this peer last knew them. The peer does not
     record the members of a group whose history is provisional.
     """
+    connections: int = 0
+    """The number of peers to which this peer is connected."""
 
     @property
     def stores(self) -> bool:
@@ -154,9 +157,14 @@ class Health(_Value, frozen=True):
 
 
 class Survey(_Value, frozen=True, tag=1):
-    """Asks a peer for its `Status`. The catalogue's leader includes its own `standing`."""
+    """Asks a peer for its `Status`. The catalogue's leader includes its own `standing`.
+
+    If `founding` is true, the sender is about to create the catalogue. The peer then tells all
+    other peers for a while that the grid has files, which keeps them from creating a second one.
+    """
 
     standing: Standing | None = None
+    founding: bool = False
 
 
 class Found(_Value, frozen=True, tag=2):
@@ -218,7 +226,9 @@ class Locate(Query, frozen=True, tag=6):
 
 
 class Count(Query, frozen=True, tag=7):
-    """Asks for the `Health` of the file system."""
+    """Asks for the `Health` of the file system. The sender can't reach the peers in `cut_off`."""
+
+    cut_off: tuple[PeerId, ...] = ()
 
 
 class Seen(Query, frozen=True, tag=8):

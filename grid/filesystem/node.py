@@ -121,8 +121,8 @@ class FileNode:
             raise NoAnswer("the requesting peer's role doesn't allow this request")
         try:
             match request:
-                case asked.Survey(standing):
-                    return await self._status(peer, standing)
+                case asked.Survey(standing, founding):
+                    return await self._status(peer, standing, founding=founding)
                 case asked.Found(anyway):
                     if await self.group.found(anyway):
                         self._wake()
@@ -135,7 +135,7 @@ class FileNode:
                     return await self._query(peer, request)
                 case asked.Hold(contents):
                     self._wake()
-                    return await self.holdings.hold(contents)
+                    return await self.holdings.hold(contents, strict=True)
                 case asked.Release(blobs, at_s):
                     await self.holdings.release(blobs, at_s)
                 case asked.Inventory(after):
@@ -151,7 +151,9 @@ class FileNode:
             raise NoAnswer(f"the peer's disk failed: {error}") from error
         return None
 
-    async def _status(self, peer: PeerId, leader: asked.Standing | None) -> asked.Status:
+    async def _status(
+        self, peer: PeerId, leader: asked.Standing | None, *, founding: bool = False
+    ) -> asked.Status:
         """Return this peer's status to `peer`.
 
         If `peer` claims to lead the catalogue, `leader` describes the replica that `peer` holds.
@@ -170,7 +172,7 @@ class FileNode:
         held, replica = self.holdings, self.group.replica
         return asked.Status(
             replica.standing if replica is not None else None,
-            self.awake,
+            self.awake or self.group.expects_other_founder(peer, founding=founding),
             self.leaving,
             held.used_bytes,
             held.quota_bytes,
@@ -179,6 +181,7 @@ class FileNode:
             held.version,
             boot_time_s(),
             self._keepers.last,
+            len(self.peers.mesh.connected()),
         )
 
     async def _commit(self, peer: PeerId, event: Event) -> Outcome:
@@ -227,4 +230,5 @@ class FileNode:
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():
                 return covers(state.clock, query.dots)
-        return answers.health(state, statuses, peer, stale)
+            case asked.Count():
+                return answers.health(state, statuses, peer, stale, frozenset(query.cut_off))

@@ -3,11 +3,15 @@
 A peer is the daemon on one machine. The other parts of the file system use this module to talk to
 peers. A request to the local peer is handled by a direct call behind the same interface, so callers
 need no special case for it.
+
+A member that doesn't answer is either switched off, or *cut off*: it is known to be running, but
+the network has no path to it from here. The files of a machine that is cut off are not lost, so
+errors must tell the two cases apart.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -37,10 +41,40 @@ RECENT_S: Final = 1.0
 """The time for which `Peers.recent` reuses a survey, so that many small writes can share one."""
 AT_ONCE: Final = 32
 """The default number of requests that `each` runs concurrently."""
+NAMED_MAX: Final = 3
+"""The number of machines that an error names. Further ones are only counted."""
 
 
 class NoAnswer(PeerError):
     """The peer is unreachable, or it cannot serve the request (if its disk has failed, say)."""
+
+
+class Members:
+    """The daemon's knowledge of the grid's members. This base class knows of none."""
+
+    def all(self) -> Collection[PeerId]:
+        """Return the members that this peer has heard of, including those that are switched off."""
+        return ()
+
+    def creator(self) -> PeerId | None:
+        """Return the machine that created the grid. All other members have joined it."""
+        return None
+
+    def name(self, peer: PeerId) -> str:
+        return peer.hex()[:8]
+
+    def beyond(self) -> dict[PeerId, list[PeerId]]:
+        """Return the members that this peer's neighbours are connected to, each with those
+        neighbours.
+        """
+        return {}
+
+    def cut_off(self) -> dict[PeerId, str]:
+        """Return the members that are running but can't be reached, each with the reason."""
+        return {}
+
+    async def test(self) -> None:
+        """Bring `cut_off` up to date, which may take several seconds."""
 
 
 class Peers:
@@ -61,6 +95,8 @@ class Peers:
         """A function that takes a peer's id, and returns whether that peer is allowed to submit
         jobs. It can answer for the local peer and for connected peers.
         """
+        self.members = Members()
+        """The daemon replaces this object once it has loaded its list of members."""
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}
@@ -83,14 +119,16 @@ class Peers:
         except (TransportError, trio.TooSlowError, codec.CodecError) as error:
             raise NoAnswer(str(error) or "the peer did not answer in time") from error
 
-    async def survey(self, standing: Standing | None = None) -> dict[PeerId, Status]:
+    async def survey(
+        self, standing: Standing | None = None, *, founding: bool = False
+    ) -> dict[PeerId, Status]:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
         The local peer is included.
 
         The caller passes `standing` if it leads the Raft group that replicates the list of files.
         `standing` describes that group. `standing` is sent with each request, so the surveyed peers
-        learn who leads.
+        learn who leads. `founding` is explained at `Survey`.
         """
         found: dict[PeerId, Status] = {}
         now_s, connected = boot_time_s(), self.mesh.connected()
@@ -101,7 +139,7 @@ class Peers:
 
         async def ask(peer: PeerId) -> None:
             try:
-                found[peer] = await self.ask(peer, Survey(standing), Status, SURVEY_S)
+                found[peer] = await self.ask(peer, Survey(standing, founding), Status, SURVEY_S)
             except NoAnswer:
                 self._silent[peer] = now_s + 4 * SURVEY_S
 
@@ -120,11 +158,46 @@ class Peers:
 
     def reachable(self) -> set[PeerId]:
         """Return the peers that are likely to answer, without contacting them."""
+        hopeless = {*self._silent, *self.members.cut_off()}
         return {
             self.me,
             *self.mesh.connected(),
-            *(peer for peer in self._contacts() if peer not in self._silent),
+            *(peer for peer in self._contacts() if peer not in hopeless),
         }
+
+    def cut_off(self) -> dict[PeerId, str]:
+        """Return the members that are running but can't be reached, each with the reason."""
+        # A survey may give up on a member before the daemon has finished its own test.
+        beyond = self.members.beyond() if self._silent else {}
+        return {
+            peer: "it does not answer this machine, although other machines are connected to it"
+            for peer in self._silent
+            if peer in beyond and self.mesh.hello(peer) is None
+        } | self.members.cut_off()
+
+    def names(self, peers: Iterable[PeerId]) -> str:
+        """Return the names of some machines as a phrase, such as "desk, lap and old"."""
+        names = sorted(map(self.members.name, peers))
+        if len(names) > NAMED_MAX:
+            names[NAMED_MAX:] = [f"{len(names) - NAMED_MAX} more"]
+        return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+
+    def explain(self, otherwise: str, among: Collection[PeerId] | None = None) -> str:
+        """Return the end of an error's text, which says who doesn't answer and what to do.
+
+        Only the machines `among` matter, or all members if that is None. The advice `otherwise` is
+        given only if none of them is known to be running.
+        """
+        cut_off = {p: why for p, why in self.cut_off().items() if among is None or p in among}
+        if cut_off:
+            are, why = "is" if len(cut_off) == 1 else "are", cut_off[min(cut_off)]
+            return (
+                f"{self.names(cut_off)} {are} running but can't be reached from here ({why}). "
+                "To find out what would help, type: grid doctor"
+            )
+        wanted = self.members.all() if among is None else among
+        absent = [peer for peer in wanted if peer not in self._last[2]]
+        return f"There is no answer from {self.names(absent)}. {otherwise}" if absent else otherwise
 
 
 async def each(

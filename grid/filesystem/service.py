@@ -24,6 +24,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from grid.filesystem import views
+from grid.filesystem.client import IF_LOST
 from grid.filesystem.contents import Contents
 from grid.filesystem.events import Confirmed, Operation, Outcome, Remove, Rename
 from grid.filesystem.messages import Check, Count, Health, List, Page, Row
@@ -47,10 +48,6 @@ REASONS: Final = {
     errno.ENFILE: (
         "grid:// has as many files as it can keep, about 200,000: "
         "remove some, or combine small ones"
-    ),
-    errno.EAGAIN: (
-        "an unreachable machine may have a file of this name: "
-        "start that machine or, if it is lost for good, run: grid fsck --accept-loss"
     ),
 }
 
@@ -104,12 +101,9 @@ class FileService:
     async def _do(self, job: bytes, staging: Exchange, request: file_requests.Request) -> Any:
         match request:
             case file_requests.List(path, depth, cursor):
-                page = (
-                    await self.node.catalogue.ask(
-                        List(False, path, depth, bytes.fromhex(cursor)), Page
-                    )
-                    or Page()
-                )
+                page = await self.node.catalogue.ask(
+                    List(False, path, depth, bytes.fromhex(cursor)), Page
+                ) or Page(stale=not self.node.catalogue.is_conclusive)
                 there = self.node.peers.reachable()
                 return (
                     [_row(row, there, path, self._grid) for row in page.rows],
@@ -127,28 +121,63 @@ class FileService:
                 with ExitStack() as stack:
                     taken = [(path, stack.enter_context(staging.taking(at))) for path, at in files]
                     outcome, copies = await self._contents.write(taken, overwrite, job)
-                _check(outcome)
+                self._check(outcome)
                 return copies
             case file_requests.Remove(paths, recursive):
                 return await self._commit(Remove(paths, recursive), job)
             case file_requests.Rename():
                 return await self._commit(Rename(*msgspec.structs.astuple(request)), job)
-            case file_requests.Check(scrub, accept_loss):
-                if accept_loss and not job:
-                    self._check_role(job)
-                    await self.node.catalogue.ensure(anyway=True)
-                    await self._commit(Confirmed(), job)
+            case file_requests.Check(scrub, accept_loss, create):
+                if (accept_loss or create) and not job:
+                    await self._go_on_without_others(accept_loss)
                 return await self._report(scrub)
+            case file_requests.Unreachable():
+                return self._unreachable()
+
+    async def _go_on_without_others(self, accept_loss: bool) -> None:
+        """Create the catalogue however few members answer. With `accept_loss`, also give up a
+        catalogue that they may have. Raises OSError if one of them is known to be running.
+        """
+        peers = self.node.peers
+        self._check_role(b"")
+        await peers.members.test()
+        if peers.cut_off():
+            raise OSError(
+                errno.EHOSTUNREACH,
+                f"nothing was changed, because {peers.explain('')}",
+            )
+        await self.node.catalogue.ensure(accept_loss, few=True)
+        if accept_loss:
+            await self._commit(Confirmed(), b"")
+
+    def _unreachable(self) -> list[dict[str, str]]:
+        peers = self.node.peers
+        rows = [
+            {"id": peer.hex(), "name": peers.members.name(peer), "why": why}
+            for peer, why in peers.cut_off().items()
+        ]
+        return sorted(rows, key=lambda row: row["name"])
+
+    def _check(self, outcome: Outcome) -> int:
+        """Return the number of files that an operation affected, or raise OSError if it failed."""
+        if not outcome.errno:
+            return outcome.files
+        text = REASONS.get(outcome.errno) or os.strerror(outcome.errno)
+        if outcome.errno == errno.EAGAIN:
+            text = "an unreachable machine may have a file of this name. "
+            text += self.node.peers.explain(IF_LOST)
+        raise OSError(outcome.errno, text, outcome.path)
 
     def _check_role(self, job: bytes) -> None:
         if not job and not self.node.peers.may_submit(self.node.peers.me):
-            _check(Outcome(errno.EACCES))
+            self._check(Outcome(errno.EACCES))
 
     async def _commit(self, operation: Operation, job: bytes) -> int:
-        return _check(await self.node.catalogue.commit(operation, job))
+        return self._check(await self.node.catalogue.commit(operation, job))
 
     async def _health(self) -> Health:
-        return await self.node.catalogue.ask(Count(), Health) or Health()
+        catalogue, count = self.node.catalogue, Count(cut_off=tuple(self.node.peers.cut_off()))
+        return await catalogue.ask(count, Health) or Health(stale=not catalogue.is_conclusive)
 
     async def _report(self, scrub: bool) -> dict[str, Any]:
         """Return the report for `grid fsck`. If `scrub` is true, first have all peers verify their
@@ -159,6 +188,7 @@ class FileService:
             await each(await peers.survey(), lambda peer: peers.ask(peer, Check()))
             while any(status.checking for status in (await peers.survey()).values()):  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
+        statuses = await peers.survey()
         rows = [
             {"id": peer.hex(), "name": self._name(peer), "keeps_names": status.standing is not None}
             | {
@@ -166,10 +196,13 @@ class FileService:
                 "quota_bytes": status.quota_bytes,
                 "damaged": status.damaged,
             }
-            for peer, status in (await peers.survey()).items()
+            for peer, status in statuses.items()
         ]
+        absent = (peer for peer in peers.members.all() if peer not in statuses)
         return msgspec.structs.asdict(await self._health()) | {
-            "peers": sorted(rows, key=lambda row: str(row["name"]))
+            "peers": sorted(rows, key=lambda row: str(row["name"])),
+            "absent": sorted(map(peers.members.name, absent)),
+            "unreachable": self._unreachable(),
         }
 
     async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
@@ -245,12 +278,3 @@ def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ..
     holders = [peer.hex() for peer in content.holders if peer in there]
     signed = bool(row.signature) and views.is_signed(asked, content.blob, row.signature, grid)
     return row.path, content.size, content.blob.hex(), row.modified_s, holders, signed
-
-
-def _check(outcome: Outcome) -> int:
-    """Return the number of files that an operation affected, or raise OSError if it failed."""
-    if outcome.errno:
-        raise OSError(
-            outcome.errno, REASONS.get(outcome.errno) or os.strerror(outcome.errno), outcome.path
-        )
-    return outcome.files

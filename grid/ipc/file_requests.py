@@ -83,12 +83,17 @@ class Rename(_Request, frozen=True, tag=5):
 class Check(_Request, frozen=True, tag=6):
     """Checks the file system. The answer is the object that `grid fsck --json` prints.
 
-    The fields correspond to that command's options `--scrub` and `--accept-loss`.
+    The fields correspond to that command's options `--scrub`, `--accept-loss` and `--create`.
     """
 
     scrub: bool = False
     accept_loss: bool = False
+    create: bool = False
 
 
-Request: TypeAlias = List | Read | Write | Remove | Rename | Check
+class Unreachable(_Request, frozen=True, tag=7):
+    """Lists the machines that are running but can't be reached, as `grid fsck --json` does."""
+
+
+Request: TypeAlias = List | Read | Write | Remove | Rename | Check | Unreachable
 decoder: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

@@ -42,7 +42,7 @@ from grid.ipc.control_client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.archive.archive import KEEP_S
 from grid.peer.archive.retention import Retention, delete_pinned
 from grid.peer.aside_blobs import AsideBlobs
-from grid.peer.commands.file_commands import open_files, route_files
+from grid.peer.commands.file_commands import KnownMembers, open_files, route_files
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
 from grid.peer.home import Home, JoinOptions
@@ -457,6 +457,9 @@ class Peer:
             self.stop.cancel,
         )
         self.links.name = members.name
+        self.files.node.peers.members = KnownMembers(
+            membership, members.directory, self.links, node, mesh, machine.wall_s
+        )
 
         # Route connection events and other peers' messages to the parts.
         def up(peer: PeerId, hello: Hello) -> None:

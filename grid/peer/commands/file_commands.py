@@ -7,15 +7,17 @@ At startup, `Peer` calls `open_files` to start this machine's part of the file s
 from __future__ import annotations
 
 import random
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_id
 from dht.core.membership import Membership
 from dht.core.statements import NAME_CHARS_MAX
 from dht.supervision import Overseer
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.node import FileNode
-from grid.filesystem.peers import Peers
+from grid.filesystem.peers import Members, Peers
 from grid.filesystem.service import FileService
 from grid.protocol import messages
 from grid.storage.exchange import Exchange
@@ -25,10 +27,48 @@ if TYPE_CHECKING:
     from grid.peer.control import Call, Handler
     from grid.peer.home import Home, JoinOptions
     from grid.peer.machine import Machine
+    from grid.peer.members.directory import Directory
+    from grid.peer.network.links import Links
     from grid.peer.policy.access import Access
     from grid.peer.router import MessageRouter
     from grid.storage.blobs.fetch import Fetcher
     from grid.transport.mesh import Mesh
+
+
+@dataclass
+class KnownMembers(Members):
+    """Tells the file system who the grid's members are, and which of them can't be reached."""
+
+    membership: Membership
+    directory: Directory
+    links: Links
+    dht: Node
+    mesh: Mesh
+    clock: Callable[[], float]
+
+    def all(self) -> Collection[PeerId]:
+        amendments, now_s = self.membership.amendments, self.clock()
+        chains = [chain for each in self.directory.machines().values() for chain in each.chains]
+        # The machine's own chain names the creator, even if the roster has not arrived yet.
+        chains.append(self.membership.chain[:1])
+        return {peer_id(chain[-1].key): None for chain in chains if amendments.holds(chain, now_s)}
+
+    def creator(self) -> PeerId:
+        return peer_id(self.membership.chain[0].key)
+
+    def name(self, peer: PeerId) -> str:
+        return self.links.name(peer)
+
+    def beyond(self) -> dict[PeerId, list[PeerId]]:
+        return self.mesh.paths.routes.beyond()
+
+    def cut_off(self) -> dict[PeerId, str]:
+        return self.links.unreachable()
+
+    async def test(self) -> None:
+        await self.links.test(
+            dict.fromkeys([*(contact.id for contact in self.dht.contacts()), *self.beyond()])
+        )
 
 
 async def open_files(
