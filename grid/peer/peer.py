@@ -246,7 +246,11 @@ class Peer:
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(
-                    store, self.mesh.read_blob, request=self.mesh.request, me=self.identity.id
+                    store,
+                    self.mesh.read_blob,
+                    request=self.mesh.request,
+                    me=self.identity.id,
+                    is_connected=lambda peer: self.mesh.path(peer) is not None,
                 )
                 self.files = await open_files(
                     home,

@@ -148,6 +148,10 @@ class _Blob:
     """
     paused: dict[PeerId, float] = field(default_factory=dict)
     """The time until which each peer is not asked for this blob again."""
+    overdue: dict[PeerId, _Asked] = field(default_factory=dict)
+    """The first request to each peer that has timed out. On a slow path the answer still comes, and
+    it is the only measurement of that path.
+    """
 
     @property
     def missing(self) -> int:
@@ -213,6 +217,7 @@ class CopyPlan:
         if peer != self.me and self._peers.pop(peer, None) is not None:
             for name in self._known_at.get(peer, ()):
                 blob = self._blobs[name]
+                blob.overdue.pop(peer, None)
                 if self._end_ask(peer, name) is not None or peer in blob.holders:
                     blob.holders.pop(peer, None)
                     blob.unconfirmed[peer] = None
@@ -313,13 +318,10 @@ class CopyPlan:
         blob = self._blobs.get(name)
         if blob is None or peer not in self._peers:
             return
-        asked = self._asked.get((peer, name))
-        if (
-            asked is not None
-            and peer != self.me
-            and peer not in blob.unconfirmed
-            and asked.bytes >= MEASURED_BYTES_MIN
-        ):
+        asked = blob.overdue.pop(peer, None)
+        if asked is None and peer not in blob.unconfirmed:
+            asked = self._asked.get((peer, name))
+        if asked is not None and peer != self.me and asked.bytes >= MEASURED_BYTES_MIN:
             speed = asked.bytes / max(now_s - asked.since_s, 1e-6)
             self._bytes_per_s = (
                 speed if self._bytes_per_s == math.inf else (3 * self._bytes_per_s + speed) / 4
@@ -342,6 +344,7 @@ class CopyPlan:
             return
         blob.holders.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
+        blob.overdue.pop(peer, None)
         could_copy = self._end_ask(peer, name)
         # A peer that refuses is normally not asked again for a while. The exception is a request
         # that was made while the blob had no source (a peer to download it from). If the blob has a
@@ -360,6 +363,8 @@ class CopyPlan:
         for (peer, name), asked in list(self._asked.items()):
             if asked.until_s <= now_s:
                 blob = self._blobs[name]
+                if peer not in blob.unconfirmed:
+                    blob.overdue[peer] = asked
                 # The peer may have copied the blob even though it did not answer.
                 blob.unconfirmed[peer] = None
                 self._end_ask(peer, name)

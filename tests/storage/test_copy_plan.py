@@ -75,6 +75,18 @@ def test_speed_of_copies_is_that_of_the_last_ones() -> None:
     assert plan.bytes_per_s == pytest.approx(0.75 * 2e6 + 0.25 * 0.25e6)
 
 
+def test_copy_that_outlasts_its_timeout_is_still_measured() -> None:
+    plan = table(A)
+    plan.set_replicas([ME, A])
+    plan.add(name(0), 20_000_000, 2, unconfirmed=(ME,))
+    plan.plan(0.0)
+    plan.kept(ME, name(0), 0.0)
+    assert not plan.plan(40.0)
+    assert asked(plan.plan(80.0)) == {A: [name(0)]}
+    plan.kept(A, name(0), 100.0)
+    assert plan.bytes_per_s == 200e3
+
+
 def test_slow_link_gets_few_copies_at_a_time_and_more_patience() -> None:
     plan = table(A)
     plan.set_replicas([ME, A])

@@ -70,13 +70,15 @@ class Fetcher:
         chunks_in_flight_max: int = CHUNKS_IN_FLIGHT_MAX,
         request: Request | None = None,
         me: bytes = b"",
+        is_connected: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
         """Create a fetcher.
 
         `request` sends short queries. It is separate from `read` so that the queries do not queue
         behind chunks. `me` is this peer's id, which determines the chunk at which large downloads
         start. Different peers thus start at different chunks, and can then download chunks from
-        each other.
+        each other. If `is_connected` returns True for a peer, `read` must fail by itself when that
+        peer stalls.
         """
         self.store = store
         self.meter = Meter()
@@ -84,6 +86,7 @@ class Fetcher:
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}
         self._request = request
+        self._is_connected = is_connected
         self._first = int.from_bytes(me[:4])
 
     async def look(self, peer: PeerId, blob: BlobId) -> Chunks:
@@ -186,7 +189,16 @@ class Fetcher:
             )
         look = partial(self.look, blob=blob)
         transfer = Transfer(
-            self.store, self._read, self._chunk_slots, blob, size, holders, more_holders, "", look
+            self.store,
+            self._read,
+            self._chunk_slots,
+            blob,
+            size,
+            holders,
+            more_holders,
+            "",
+            look,
+            is_connected=self._is_connected,
         )
         disk = self.store.disk
         fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
@@ -229,6 +241,7 @@ class Fetcher:
             owner,
             look,
             self._first,
+            self._is_connected,
         )
         try:
             await transfer.run()

@@ -20,10 +20,15 @@ content matches its name.
 
 If a request fails, we ask the holder again after a pause. We drop it after `swarm.FAILURES_MAX`
 failures in a row. A holder that says that it lacks the blob is dropped at once.
+
+A slow request counts as failed, so that a faster holder gets its turn. If no better holder is left,
+that would only discard the bytes that are on their way, and a download through a slow relay would
+never end. We then wait for as long as the connection to the holder makes progress.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
@@ -94,6 +99,7 @@ class Transfer:
         owner: str,
         look: Look,
         first: int = 0,
+        is_connected: Callable[[PeerId], bool] = lambda peer: False,
     ) -> None:
         """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
         others.
@@ -101,6 +107,7 @@ class Transfer:
         `chunk_slots` limits the number of chunks in memory, across all of this peer's downloads.
         The stored blob is pinned (protected from eviction) in the name of `owner`. `look` asks a
         peer which chunks it has. The download starts at chunk `first`, modulo the number of chunks.
+        `is_connected` is explained at `Fetcher`.
         """
         self._store = store
         self._read = read
@@ -113,6 +120,7 @@ class Transfer:
         self._owner = owner
         self._look = look
         self._first = first
+        self._is_connected = is_connected
 
     async def run(self) -> None:
         """Download the whole blob into the store. Raises BlobUnavailable, StoreFull or OSError.
@@ -165,8 +173,14 @@ class Transfer:
         """
         asked_s = trio.current_time()
         error = ""
+        timeout_s = READ_S + extra_s + length * READ_S_PER_BYTE
+        if self._is_connected(holder.peer) and not any(
+            other is not holder and other.usable and not other.failures
+            for other in self._holders.values()
+        ):
+            timeout_s = math.inf
         try:
-            with trio.move_on_after(READ_S + extra_s + length * READ_S_PER_BYTE) as timeout_scope:
+            with trio.move_on_after(timeout_s) as timeout_scope:
                 data = await self._read(holder.peer, name, offset, length)
                 if len(data) == length:
                     holder.failures = 0
