@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
+import socket
 import struct
 from typing import Any
 
@@ -11,13 +14,14 @@ import trio
 
 from dht.core.invite import Invite, make_invite
 from dht.core.membership import Chain, Membership, MembershipError
-from dht.network import Address
+from dht.network import Address, RealNetwork
 from grid.transport.channel import MAGIC, initiate
 from grid.transport.dialling import STAGGER_S
-from grid.transport.errors import JoinError, Refused, RemoteError
+from grid.transport.errors import JoinError, NotAPeer, Refused, RemoteError, WrongGrid
 from grid.transport.hello import JOIN, Credentials
 from grid.transport.join import join
-from tests.transport.support import MEMBER, NOW_S, Grid, World, identity
+from grid.transport.join.failures import explain
+from tests.transport.support import MEMBER, NOW_S, Grid, Peer, World, identity
 from tests.transport.test_mesh import peers
 
 JOINER = identity(77)
@@ -122,6 +126,90 @@ async def test_silent_address_does_not_delay_a_live_one(
             memory_world.network("new"), invite_to(grid, two.address, one.address), JOINER, NOW_S
         )
         assert trio.current_time() - start < 2 * STAGGER_S
+
+
+@pytest.mark.parametrize("manner", ["other grid", "mute", "closes"])
+async def test_stranger_at_an_address_neither_delays_nor_masks_a_member(
+    autojump_clock: Any, memory_world: World, grid: Grid, manner: str
+) -> None:
+    async with peers(memory_world, grid, 1) as (one,), trio.open_nursery() as nursery:
+        one.handler.admitter = admit_by(one.mesh._membership)
+        if manner == "other grid":
+            address = await Peer(memory_world, Grid(root=2000).member(3), "other").start(nursery)
+        else:
+            listener = await memory_world.network("other").listen_stream(("other", 0))
+            address = listener.address
+
+            async def close_all() -> None:
+                while True:
+                    await (await listener.accept())[0].aclose()
+
+            if manner == "closes":
+                nursery.start_soon(close_all)
+        start = trio.current_time()
+        invite = invite_to(grid, address, one.address)
+        joined = await join(memory_world.network("new"), invite, JOINER, NOW_S)
+        assert joined.addresses[0] == one.address
+        assert trio.current_time() - start < 2 * STAGGER_S
+        nursery.cancel_scope.cancel()
+
+
+async def test_invite_is_presented_to_one_member_only(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    assert memory_world.memory is not None
+    async with peers(memory_world, grid, 2) as members:
+        for each in members:
+            each.handler.admitter = admit_by(each.mesh._membership)
+            memory_world.memory.set_link("new", each.name, latency_s=3 * STAGGER_S)
+        invite = invite_to(grid, *(each.address for each in members))
+        await join(memory_world.network("new"), invite, JOINER, NOW_S)
+        await trio.sleep(10)
+        assert sum(each.handler.count("admit") for each in members) == 1
+
+
+async def test_via_adds_an_address(clock: Any, world: World, grid: Grid) -> None:
+    async with peers(world, grid, 1) as (one,):
+        one.handler.admitter = admit_by(one.mesh._membership)
+        joined = await join(world.network("new"), invite_to(grid), JOINER, NOW_S, via=[one.address])
+        assert joined.addresses == [one.address]
+
+
+class AtHome(RealNetwork):
+    """The addresses of a machine at 192.168.1.9. The tests open no socket with it."""
+
+    def own_hosts(self) -> list[str]:
+        return ["192.168.1.9"]
+
+    def is_near(self, host: str) -> bool:
+        return host.startswith("192.168.1.")
+
+
+def failed_with(number: int) -> OSError:
+    """Return an error in the form in which `trio.open_tcp_stream` raises it."""
+    error = OSError("all attempts to connect failed")
+    error.__cause__ = ExceptionGroup("attempts", [OSError(number, os.strerror(number))])
+    return error
+
+
+@pytest.mark.parametrize(
+    ("host", "error", "cause"),
+    [
+        ("10.0.0.5", TimeoutError(), "is a private address of another network"),
+        ("100.64.0.1", failed_with(errno.ENETUNREACH), "is a private address of another network"),
+        ("192.168.1.7", TimeoutError(), "its firewall lets nothing in, or it is on another"),
+        ("192.168.1.7", failed_with(errno.EHOSTUNREACH), "is silent"),
+        ("192.168.1.7", failed_with(errno.ECONNREFUSED), "refuses the connection (no peer runs"),
+        ("192.168.1.7", WrongGrid(), "another grid (another network may use the same private"),
+        ("192.168.1.9", failed_with(errno.ECONNREFUSED), "an address of this machine itself"),
+        ("203.0.113.7", TimeoutError(), "is silent (the machine is off, or a router or firewall"),
+        ("203.0.113.7", NotAPeer(), "answers, but not as a peer does"),
+        ("2001:db8::7", failed_with(errno.ENETUNREACH), "this machine has no IPv6 route"),
+        ("vm.invalid", socket.gaierror(-2, "unknown"), "host name that can't be resolved"),
+    ],
+)
+def test_error_names_the_likely_cause(host: str, error: Exception, cause: str) -> None:
+    assert cause in explain([((host, 4743), error)], AtHome()).text
 
 
 async def test_another_grid_answers(clock: Any, world: World, grid: Grid) -> None:

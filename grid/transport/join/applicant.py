@@ -16,6 +16,7 @@ checked at the end.
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -92,6 +93,8 @@ class Applicant:
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
         self.joined: Joined | None = None
+        self.listening: Address = ("", 0)
+        """The address at which this machine waits to be dialled, if it does."""
         self._network = network
         self._invite = invite
         self._epoch_s = now_s - trio.current_time()
@@ -153,6 +156,8 @@ class Applicant:
         address = self._addresses[label]
 
         async def connect() -> tuple[HalfCloseableStream, Path]:
+            if self._is_own(address):
+                raise ConnectionRefusedError(errno.ECONNREFUSED, "this machine itself waits there")
             return await open_stream(self._network, address), Path(Way.DIALLED, address)
 
         while True:
@@ -160,6 +165,11 @@ class Applicant:
             if race.decided or not _is_busy(race.errors[label]) or trio.current_time() >= until_s:
                 return
             await trio.sleep(JOIN_PAUSE_S)
+
+    def _is_own(self, address: Address) -> bool:
+        host, port = self.listening
+        hosts = [*self._network.own_hosts(), "127.0.0.1", "::1"] if host in UNSPECIFIED else [host]
+        return address[1] == port and address[0] in hosts
 
     async def ask(
         self,

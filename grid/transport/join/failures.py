@@ -75,23 +75,23 @@ def _cause(host: str, error: Exception, network: Network) -> str:
     except ValueError:
         ip = None
     is_private = ip is not None and any(ip in each for each in PRIVATE_NETWORKS)
+    reused = " (another network may use the same private address)" if is_private else ""
     if host in network.own_hosts() or (ip is not None and ip.is_loopback):
-        return f"is an address of this machine itself, and {_symptom(error)}"
+        return f"is an address of this machine itself, and {_symptom(error)}{reused}"
     if isinstance(error, HandshakeError):
-        twin = " (another network may use the same private address)"
-        return _symptom(error) + twin * is_private
+        return _symptom(error) + reused
     number = _first(error).errno if isinstance(error, OSError) else None
     if number == errno.ECONNREFUSED:
         return f"{_symptom(error)} (no peer runs on that port, or a firewall rejects it)"
     if is_private and not network.is_near(host):
-        return "is a private address of another network, and can't be reached from here"
+        return "is a private address of another network"
     if ":" in host and number in (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
         return "is an IPv6 address, and this machine has no IPv6 route to it"
     if isinstance(error, TimeoutError) or number == errno.EHOSTUNREACH:
         if not network.is_near(host):
             return "is silent (the machine is off, or a router or firewall lets nothing in)"
-        twin = ", or it is on another network with the same addresses"
-        return f"is silent (the machine is off, or its firewall lets nothing in{twin * is_private})"
+        elsewhere = ", or it is on another network with the same addresses" if is_private else ""
+        return f"is silent (the machine is off, or its firewall lets nothing in{elsewhere})"
     return _symptom(error)
 
 

@@ -47,6 +47,7 @@ async def wait(
     `stalled` is called with the reason if the first round of dialling fails. Raises JoinError if a
     member refuses for good, if the invite expires, or `patience_s` after that call.
     """
+    applicant.listening = listener.address
     failures: list[JoinError] = []
     callers: dict[trio.CancelScope, str] = {}
 
