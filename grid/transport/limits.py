@@ -156,4 +156,10 @@ BLOB_SERVED_AT_ONCE: Final = 3
 from disk overlaps with encrypting and sending.
 """
 BLOB_READ_S: Final = 30.0
-"""The timeout for one chunk of a blob. A slower peer is treated as unreachable."""
+"""A request for a chunk of a blob fails after this long, unless its connection has carried other
+answers in that time. On a slow path, such as a limited relay, it may merely be waiting behind them.
+"""
+BLOB_READ_S_MAX: Final = 900.0
+"""The timeout for a chunk on a connection that stays busy. `BLOB_READS_MAX` chunks arrive within
+this time at 20 kB/s.
+"""

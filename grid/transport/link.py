@@ -16,6 +16,7 @@ and id of every frame. Each frame's payload follows in a record of its own.
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
@@ -118,6 +119,9 @@ class Link:
         have the feature "paths". Otherwise such a frame is an error.
         """
         self._original = channel
+        self._replies_moving = 0
+        """The number of directions in which an answer is being written or read at this moment."""
+        self._replied_s = -math.inf
         self._moving = trio.Event()
         self._moved_directions = 0
         self._answer = answer
@@ -205,8 +209,13 @@ class Link:
         """Queue a ping, which also says whether this side wants a permanent connection."""
         self.outbox.force(Frame(PING, int(self.kept()), b""))
 
-    async def request(self, message: Buffer, kind: int = REQUEST) -> bytes:
+    async def request(
+        self, message: Buffer, kind: int = REQUEST, stalled_s: float = math.inf
+    ) -> bytes:
         """Send a request and return its answer. Raises PeerUnreachable or RemoteError.
+
+        Raises trio.TooSlowError once the request has waited for `stalled_s`, and no answer has
+        travelled in either direction for that long.
 
         If the call is cancelled, the other side is asked to cancel its handler.
         """
@@ -214,7 +223,14 @@ class Link:
         pending = self._asked[number] = _PendingRequest()
         try:
             await self.outbox.put(Frame(kind, number, message))
-            await pending.done.wait()
+            until_s = trio.current_time() + stalled_s
+            while not pending.done.is_set():
+                if (now_s := trio.current_time()) >= until_s:
+                    until_s = (now_s if self._replies_moving else self._replied_s) + stalled_s
+                    if until_s <= now_s:
+                        raise trio.TooSlowError
+                with trio.move_on_at(until_s):
+                    await pending.done.wait()
         finally:
             del self._asked[number]
             if not pending.done.is_set():
@@ -241,10 +257,13 @@ class Link:
                 meter = self.meter if size >= METERED_BYTES_MIN else None
                 if meter is not None:
                     meter.begin()
+                kinds = {frame.kind for frame in frames}
+                self._replies_moving += REPLY in kinds
                 await channel.send(headers, *(frame.payload for frame in frames))
+                if REPLY in kinds:
+                    self._reply_moved()
                 if meter is not None:
                     meter.end(size)
-                kinds = {frame.kind for frame in frames}
                 if kinds - {PING, PATH_NOTE}:
                     self.last_used = trio.current_time()
                 if MOVE in kinds:
@@ -260,7 +279,10 @@ class Link:
             while True:
                 moves = False
                 for kind, number in _HEADER.iter_unpack(await channel.receive(DEAD_S)):
+                    self._replies_moving += kind == REPLY
                     frame = Frame(kind, number, await channel.receive(DEAD_S))
+                    if kind == REPLY:
+                        self._reply_moved()
                     if kind == MOVE and channel is self._original:
                         moves = True
                     else:
@@ -271,6 +293,10 @@ class Link:
             self.end("the other end broke the frame format")
         except ChannelClosed as error:
             self.end(str(error))
+
+    def _reply_moved(self) -> None:
+        self._replies_moving -= 1
+        self._replied_s = trio.current_time()
 
     async def _take(self, frame: Frame) -> None:
         kind, number, payload = frame

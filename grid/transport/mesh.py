@@ -58,6 +58,7 @@ from grid.transport.hello import (
 )
 from grid.transport.limits import (
     BLOB_READ_S,
+    BLOB_READ_S_MAX,
     BLOB_SERVED_AT_ONCE,
     CLOSE_S,
     CONNECT_S,
@@ -641,8 +642,9 @@ class Mesh:
         async with remote.reads:
             link = await self._link_for_blobs(remote)
             try:
-                with trio.fail_after(BLOB_READ_S):
-                    data = await link.request(codec.encode(ReadBlob(blob, offset, length)))
+                with trio.fail_after(BLOB_READ_S_MAX):
+                    asked = codec.encode(ReadBlob(blob, offset, length))
+                    data = await link.request(asked, stalled_s=BLOB_READ_S)
             except trio.TooSlowError:
                 raise PeerUnreachable(
                     peer, f"downloading a piece of a blob took over {BLOB_READ_S:g} s"
