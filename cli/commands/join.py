@@ -25,6 +25,7 @@ from cli.peer_process import background, foreground
 from cli.peer_process.join_options import (
     checked_address,
     checked_advertised,
+    checked_code,
     checked_invite,
     checked_keep,
     checked_name,
@@ -33,16 +34,17 @@ from cli.peer_process.join_options import (
 )
 from cli.peer_process.migrating import open_migrated
 from grid.peer.home import JoinOptions, parse_remote, parse_size
+from grid.transport.codes.code import resembles_code
 
 
 def join(
-    invite: Annotated[
-        str | None,
+    words: Annotated[
+        list[str] | None,
         typer.Argument(
             metavar="INVITE",
             help=(
-                "The text that grid invite prints on a member. Use - to read it from stdin, "
-                "where other users can't see it."
+                "The text that grid invite prints on a member, or the words from grid invite "
+                "--short. Use - to read it from stdin, where other users can't see it."
             ),
             show_default=False,
         ),
@@ -220,21 +222,10 @@ def join(
 
     Without an INVITE, the machine rejoins its grid, or starts a new grid if it has none.
     """
-    if invite == "-":
-        invite = (
-            getpass.getpass("Paste the invite: ") if sys.stdin.isatty() else sys.stdin.readline()
-        ).strip()
-        if not invite:
-            raise UsageError(
-                "there is no invite on stdin", "pipe one in: grid invite | ssh HOST grid join -"
-            )
-    elif invite and is_terminal(sys.stderr):
-        console.say(
-            "Other users of this machine can see that invite. Next time: grid join - <<<INVITE",
-            "dim",
-        )
+    invite = _invite_or_code(words)
+    code = checked_code(invite)
     options = JoinOptions(
-        invite=checked_invite(invite),
+        invite=None if code else checked_invite(invite),
         via=tuple(map(parse_remote, via or ())),
         wait=wait,
         listen=checked_address(listen),
@@ -265,7 +256,11 @@ def join(
             f"this machine is in no grid yet, so {typed} needs an invite",
             f"type grid invite on a member, and then here: grid join {typed} - <<<INVITE",
         )
-    if invite and place.joined:
+    if code is not None:
+        from cli.peer_process.short_code import with_invite
+
+        options = with_invite(options, code, place, new_identity=new_identity, service=service)
+    elif invite and place.joined:
         from grid.peer.members.membership import forget_if_out, role_despite
 
         with place.lock():
@@ -301,3 +296,24 @@ def join(
         )
     else:
         foreground.run_peer(place, options, invites=not as_service)
+
+
+def _invite_or_code(words: list[str] | None) -> str | None:
+    """Return the text that the user gave as arguments, on stdin or at the prompt."""
+    if not words:
+        return None
+    text = " ".join(words)
+    if text == "-":
+        prompt = "Paste the invite, or type the code (it stays hidden): "
+        text = (getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline()).strip()
+        if not text:
+            raise UsageError(
+                "there is no invite on stdin", "pipe one in: grid invite | ssh HOST grid join -"
+            )
+    # A code needs no such warning, because it is spent within seconds.
+    elif text and is_terminal(sys.stderr) and not resembles_code(text):
+        console.say(
+            "Other users of this machine can see that invite. Next time: grid join - <<<INVITE",
+            "dim",
+        )
+    return text

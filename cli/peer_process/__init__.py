@@ -1,6 +1,7 @@
 """Starts the peer, which is the grid's daemon on this machine, and prepares its home (data folder).
 
 - `join_options.py` checks the options of `grid join`.
+- `short_code.py` exchanges a typed code for an invite.
 - `foreground.py` runs the peer in this process, and `background.py` runs it for `--detach`.
 - `waiting.py` joins a grid while waiting for `grid admit`.
 - `spawn.py` starts a peer as a background process.

@@ -17,6 +17,7 @@ from grid.peer.home import (
     parse_duration,
     parse_size,
 )
+from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
 
 ADVERTISED_MAX = 4
 """The limit on advertised addresses. It leaves room for the machine's own in the list that a peer
@@ -40,6 +41,16 @@ def checked_invite(text: str | None) -> str | None:
         message, _, hint = str(error).partition(": ")
         raise ControlError("invite-expired", message, hint) from None
     return text
+
+
+def checked_code(text: str | None) -> ShortCode | None:
+    """Return the short code in `text`, or None if the text is not meant as one."""
+    if text is None or not resembles_code(text):
+        return None
+    try:
+        return ShortCode.parse(text)
+    except MistypedCode as error:
+        raise UsageError(str(error), "the code was not spent, so type it again") from None
 
 
 def checked_address(text: str | None) -> str | None:

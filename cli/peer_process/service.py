@@ -76,6 +76,11 @@ def _quoted(word: str) -> str:
     return f'"{word}"'
 
 
+def check_available() -> None:
+    """Raise ControlError if the machine has no systemd user services. Nothing is changed."""
+    _systemctl("show-environment")
+
+
 def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     """Join the grid, install the unit, start it, and wait until the peer is ready.
 
@@ -89,8 +94,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
     from grid.peer.members.membership import ALONE_NOTE, COMPANY_S, enrol, identity_of
     from grid.peer.network.listening import port_note
 
-    # If the machine has no systemd user services, fail before anything is changed.
-    _systemctl("show-environment")
+    check_available()
     if options.wait:
         options = join_or_wait(home, options)
     with home.lock():

@@ -80,7 +80,10 @@ def take(folder: Path, commands: Collection[str], python: Path | None = None) ->
         _files(tour, first)
         _members(tour, first, second)
         if "admit" in commands:
-            _admit(tour, Machine(grid, "inviter", python).start(), Machine(grid, "new", python))
+            inviter = Machine(grid, "inviter", python).start()
+            _admit(tour, inviter, Machine(grid, "new", python))
+            # Short codes came in the same release.
+            _short_code(tour, inviter, Machine(grid, "typist", python))
     return tour.facts
 
 
@@ -142,4 +145,13 @@ def _admit(tour: Tour, inviter: Machine, new: Machine) -> None:
     tour.note("join --wait", waiting)
     tour.step("admit", inviter, "admit", waiting["addresses"][0])
     joining.lines_until("stdout", '"ready"')
+    new("leave")
+
+
+def _short_code(tour: Tour, inviter: Machine, new: Machine) -> None:
+    inviting = inviter.begin("invite", "--json", "--short")
+    offered = json.loads(inviting.lines_until("stdout", '"code"'))
+    new.start("--via", offered["address"], offered["code"])
+    for record in (offered, inviting.finish().json):
+        tour.note("invite --short", record)
     new("leave")

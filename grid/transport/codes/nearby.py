@@ -119,6 +119,8 @@ async def _running(hosts: Sequence[str], begin: Callable[[Zeroconf], None]) -> A
             return None
         return zeroconf
 
+    # The library would log a traceback if a firewall refuses its datagrams.
+    logging.getLogger("zeroconf").setLevel(logging.ERROR)
     zeroconf = await trio.to_thread.run_sync(start) if hosts else None
     try:
         yield zeroconf is not None
