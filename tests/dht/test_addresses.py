@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from dht.core.identity import PeerId
+from dht.kademlia.contact import Contact
 from dht.kademlia.tunnel import Tunnel, Tunnelled
 from dht.node import Node
 from tests.dht.world import memory_grid
@@ -50,12 +51,13 @@ async def test_a_second_address_of_a_contact_does_not_replace_the_first(
         first = await grid.start(0)
         second = await grid.start(1, [first.address, ("alias", first.address[1])])
         await second.ready.wait()
-        # From now on, the second address leads to the same peer over TCP.
-        key = first.membership.identity.public
-        tunnel = second._protocol.rpc.tunnel = Pipe(second, first)
-        cast(Any, tunnel).greet = AsyncMock(return_value=key)
-        for _ in range(100):
-            await trio.sleep(1)
+        # From now on, the same peer answers at the second address too.
+        assert grid.memory is not None
+        grid.memory._residents["alias"] = grid.memory._residents[first.address[0]]
+        probe = AsyncMock(side_effect=lambda at: Contact(first.membership.identity.public, at))
+        cast(Any, second._protocol.rpc).probe = probe
+        for _ in range(400):
+            await trio.sleep(0.1)
             assert [contact.address for contact in second.contacts()] == [first.address]
-        cast(Any, tunnel).greet.assert_called()
+        probe.assert_called()
         nursery.cancel_scope.cancel()
