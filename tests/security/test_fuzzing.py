@@ -29,4 +29,5 @@ def test_a_peer_outlasts_nonsense_at_all_its_sockets(tmp_path: Path, count: int)
     assert faults == []
     assert figures["refused"]["datagrams"]["malformed"]
     assert figures["refused"]["connections"]["not_a_member"]
+    assert figures["refused"]["connections"]["malformed"]
     assert figures["refused"]["messages"]["codec_error"]

@@ -20,11 +20,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from cli.display.terminal import Filter, Screen
+from dht import interfaces
 from dht.address import parse_address
 from dht.core import codec as plain_codec
 from dht.core import datagram
 from dht.core.identity import Identity
 from dht.core.invite import Invite, InviteError
+from dht.core.rates import source_of
 from dht.core.roster import Roster
 from dht.core.statements import Statement
 from grid import msgpack
@@ -32,6 +34,7 @@ from grid.filesystem import catalogue
 from grid.filesystem.events import Event
 from grid.ipc import control_client, frames
 from grid.peer.members.profile import Runs, read_info
+from grid.peer.network.locations import Location
 from grid.protocol import answers, codec, messages
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Outcome
@@ -44,6 +47,7 @@ from grid.storage.blobs.manifest import Manifest
 from grid.transport import compression, noise
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
+from grid.transport.paths import messages as paths
 from grid.worker import archive, result_hashes
 from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
 from tests.transport.support import Grid
@@ -86,6 +90,15 @@ def _handshake(data: bytes) -> None:
     state.read_message(data[:32])
     state.write_message()
     state.read_message(data[32:])
+
+
+def _host(data: bytes) -> None:
+    """Pass a host that another member has named to everything that examines one."""
+    address = data.decode("latin-1"), 4743
+    source_of(address[0])
+    interfaces.is_near(address[0])
+    if paths.is_endpoint(address):
+        assert codec.decode(codec.encode(address), paths.Endpoint) == address
 
 
 def _catalogue_log(data: bytes) -> None:
@@ -210,6 +223,10 @@ def parsers(folder: Path) -> dict[str, Parser]:
         "address": Parser(
             lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()
         ),
+        "host": Parser(lambda _: b"fe80::1%eth0", _host, ()),
+        "path request": Parser(_of(paths.Request), partial(codec.decode, type_=paths.Request)),
+        "path note": Parser(_of(paths.Note), partial(codec.decode, type_=paths.Note)),
+        "location": Parser(_of(Location), lambda data: codec.decode(data, Location).checked()),
         "manifest": Parser(
             _json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError
         ),

@@ -25,12 +25,12 @@ from grid.protocol import answers, codec, messages
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobSpec, sign_spec
 from grid.transport.errors import TransportError
-from grid.transport.frames import Frame
+from grid.transport.frames import MOVE, Frame
 from grid.transport.service import ReadBlob
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, runs
 from tests.program import ROOT
-from tests.security.fuzz import strangers
+from tests.security.fuzz import paths, strangers
 from tests.security.fuzz.inputs import ODD, Inputs, mutated, twisted
 from tests.security.fuzz.member import JOB, Member, member_beside
 
@@ -39,7 +39,9 @@ SHARES = {
     "control": 0.1,
     "handshakes": 0.05,
     "datagrams": 0.35,
-    "messages": 0.48,
+    "messages": 0.379,
+    "paths": 0.1,
+    "locations": 0.001,
     "frames": 0.015,
     "listings": 0.005,
 }
@@ -52,8 +54,10 @@ or remove the job that the other inputs refer to.
 class Attacks:
     """The fuzzers. Each method sends `count` inputs to the peer."""
 
-    def __init__(self, peer: Peer, member: Member, job: str, running: str, seed: str) -> None:
-        self.peer, self.member, self.job = peer, member, job
+    def __init__(
+        self, peer: Peer, invite: str, member: Member, job: str, running: str, seed: str
+    ) -> None:
+        self.peer, self.invite, self.member, self.job = peer, invite, member, job
         self.rng = random.Random(seed)
         self.key = member.node.membership.identity
         known = [
@@ -71,6 +75,13 @@ class Attacks:
 
     async def handshakes(self, count: int) -> None:
         await strangers.handshakes(self.member, self.peer.address, self.rng, self.inputs, count)
+
+    async def paths(self, count: int) -> None:
+        async with member_beside(self.peer, self.invite, random.Random(self.rng.random())) as other:
+            await paths.traffic(self.member, other, self.peer.address, self.rng, count)
+
+    async def locations(self, count: int) -> None:
+        await paths.records(self.member, self.rng, count)
 
     def _message(self) -> tuple[bytes, bool]:
         """Return a message, and whether to send it as a request."""
@@ -123,7 +134,7 @@ class Attacks:
                 rng.choice((ReadBlob, tuple[bool, str, bytes], tuple[str, str]))
             )
             frame, for_blobs = (
-                Frame(rng.randrange(1, 11), rng.randrange(4), payload),
+                Frame(rng.randrange(1, MOVE + 2), rng.randrange(4), payload),
                 rng.random() < 0.5,
             )
             with suppress(TransportError):
@@ -209,14 +220,15 @@ def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, 
         async with member_beside(peer, invite, random.Random(f"member {seed} {name}")) as member:
             began_s = time.monotonic()
             with trio.fail_after(PATIENCE_S + count):
-                await getattr(Attacks(peer, member, job, running, f"{seed} {name}"), name)(count)
+                attacks = Attacks(peer, invite, member, job, running, f"{seed} {name}")
+                await getattr(attacks, name)(count)
             figures[name] = f"{count} in {time.monotonic() - began_s:.0f} s"
 
     with Grid(folder) as grid:
         peer = grid.found()
         runs(peer.job(JOB), "done\n")
         assert peer("put", "job.py", "grid://kept/").status == 0
-        invite = peer("invite", "--json", "--uses", str(len(SHARES))).json["invite"]
+        invite = peer("invite", "--json", "--uses", str(len(SHARES) + 1)).json["invite"]
         job, before_mib = peer.show("last")["id"], _peak_mib(peer)
         running = peer.detached("import grid, time\nlist(grid.map(time.sleep, [3600] * 100))")
         for name, share in SHARES.items():
