@@ -45,9 +45,9 @@ SHARES = {
     "frames": 0.015,
     "listings": 0.005,
 }
-NOT_CALLED = {"leave", "revoke", "forget"}
+NOT_CALLED = {"leave", "revoke", "forget", "admit"}
 """The commands that are not fuzzed, because even when they work correctly they would end the test,
-or remove the job that the other inputs refer to.
+remove the job that the other inputs refer to, or dial a random host.
 """
 
 

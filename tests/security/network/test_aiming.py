@@ -7,6 +7,7 @@ direct paths add only a small, rate-limited amount to that.
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import count
 from typing import Any
 
 import pytest
@@ -62,10 +63,11 @@ async def test_new_links_give_a_member_no_more_attempts_to_move(
 ) -> None:
     async with homes() as net:
         hostile, victim = (net.mallory, net.bob) if leads else (net.bob, net.mallory)
+        numbers = count()
 
         async def lead(link: Any) -> None:
             with suppress(TransportError):
-                await hostile.ask(victim, GoDirect(ticket(id(link)), (BYSTANDER,)))
+                await hostile.ask(victim, GoDirect(ticket(next(numbers)), (BYSTANDER,)))
 
         async def follow(*_: Any) -> GoingDirect:
             return GoingDirect((BYSTANDER,), 0)

@@ -43,7 +43,7 @@ async def test_a_welcome_that_is_cancelled_closes_its_connection(autojump_clock:
         with trio.move_on_after(0.3) as scope:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(initiate, (await listener.accept())[0], twin, PEER)
-                await net.bob.mesh.welcome(stream, UNKNOWN_PATH)
+                await net.bob.mesh._reception.welcome(stream, UNKNOWN_PATH)
         assert scope.cancelled_caught
         assert stream not in net.network.host("bob").streams.values()
 
