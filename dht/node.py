@@ -18,7 +18,7 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -32,6 +32,7 @@ from dht.core.membership import Chain, Membership, MembershipError
 from dht.core.records import LIFETIME_S_MAX, Record, RecordError, Validator, make_record, newest
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.crawling import Census, ContactCrawl, Crawl, ValueCrawl
+from dht.kademlia.hearsay import Report
 from dht.kademlia.protocol import Protocol
 from dht.kademlia.rpc import Rpc, Unanswered
 from dht.kademlia.saved import SavedContacts
@@ -245,6 +246,12 @@ class Node:
     def has_left(self, peer: PeerId) -> bool:
         """Return whether `peer` has announced its shutdown and has not been heard from since."""
         return self._running is not None and peer in self._running.left
+
+    def hearsay(self) -> Mapping[PeerId, Report]:
+        """Return the last report of each member that answers others, but has long stopped answering
+        this peer (see `dht.kademlia.hearsay`).
+        """
+        return {} if self._running is None else self._running.hearsay.reports
 
     def neighbours(self, n: int) -> list[Contact]:
         """Return the `n` contacts nearest to this peer's id."""

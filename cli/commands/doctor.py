@@ -43,14 +43,16 @@ class Check(NamedTuple):
 
 
 def doctor(json: Json = False, debug: Debug = False) -> None:
-    """Check this machine's Python, uv, sandbox, ports, clock and disk."""
-    checks = list(_checks())
+    """Check this machine's Python, uv, sandbox, network, clock and disk."""
+    checks = []
+    for check in _checks():
+        checks.append(check)
+        # The tests of the network can take seconds, so the earlier lines don't wait for them.
+        if not json:
+            _show(check)
     failed = any(check.ok is False for check in checks)
     if json:
         console.record({"ok": not failed, "checks": [check._asdict() for check in checks]})
-    else:
-        for check in checks:
-            _show(check)
     if failed:
         raise typer.Exit(FAILED)
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from cli.display.console import console, is_terminal, size
+from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
 from cli.options import Debug, Json, open_client
 from grid.ipc.control_client import Client
@@ -50,6 +51,8 @@ def show(found: Mapping[str, Any]) -> None:
         console.lines(
             [*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found)
         )
+        if found.get("alone"):
+            console.say(f"warning: {alone_warning(found['alone'])}. See: grid doctor", "yellow")
 
 
 def _watch_on_screen(client: Client) -> None:

@@ -4,6 +4,7 @@
 - `terminal.py` removes dangerous escape sequences from a job's output.
 - `text.py` formats numbers, lists and tables.
 - `overview.py` builds the tables of jobs and machines.
+- `links.py` describes how other machines are reached, or why they are not.
 - `progress.py` shows a running job's progress bars and its tasks' output.
 - `verify.py` describes how a job's results were verified.
 - `peer_log.py` rate-limits the log of the daemon that `grid join` runs.

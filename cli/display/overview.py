@@ -18,7 +18,9 @@ from typing import Any
 
 from rich.cells import cell_len, set_cell_size
 
+from cli.display import links
 from cli.display.text import (
+    CELL_CHARS_MAX,
     COLUMN_LEAST,
     Cell,
     Line,
@@ -37,6 +39,8 @@ from cli.display.text import (
 
 WIDE = 110
 """On a terminal with at least this many columns, ids, owners and addresses are shown too."""
+NARROW = 70
+"""On a terminal with fewer columns than this, a machine's link is part of its remark."""
 SMALL = 15
 """On a terminal with fewer lines than this, only jobs and machines are shown."""
 BAR_CHARS = 8
@@ -65,7 +69,11 @@ def overview(
     recent events are shown.
     """
     peers, jobs = list(status.get("peers", ())), in_order(status.get("jobs", ()))
-    tail = _updates(status.get("updates", ()), width, height // 4) if height >= SMALL else []
+    tail = []
+    if height >= SMALL or status.get("alone"):
+        tail += links.warning_lines(status, width, height // 4)
+    if height >= SMALL:
+        tail += _updates(status.get("updates", ()), width, height // 4)
     if news and height >= SMALL and (latest := list(status.get("news", ()))[-NEWS_MOST:]):
         tail += [
             [],
@@ -92,6 +100,8 @@ def _head(
     peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]], rate: float | None
 ) -> Line:
     alive = [peer for peer in peers if peer.get("state") != "gone"]
+    unreachable = sum(peer.get("link") == "unreachable" for peer in alive)
+    alive = [peer for peer in alive if peer.get("link") != "unreachable"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
     running = sum(job.get("state") in LIVE_STATES for job in jobs)
     words = [f"{busy} of {plural(total, 'core')} busy"]
@@ -99,7 +109,11 @@ def _head(
         words.append(f"{plural(running, 'job')} running")
     if rate:
         words.append(f"{format_rate(rate)} tasks/s")
-    return [(plural(len(alive), "machine"), "bold"), (f"   {'   '.join(words)}", "")]
+    return [
+        (plural(len(alive), "machine"), "bold"),
+        *[(f"   {unreachable} unreachable", "red")] * (unreachable > 0),
+        (f"   {'   '.join(words)}", ""),
+    ]
 
 
 def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> list[Line]:
@@ -153,7 +167,7 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
     jobs, peers = list(status.get("jobs", ())), list(status.get("peers", ()))
     return table(
-        ["machine", "id", "state", "cores", "address", "owner", "role", "version", "note"],
+        ["machine", "id", "state", "cores", "address", "owner", "role", "version", "link", "note"],
         [
             [
                 str(peer.get("name", "")) + " (this)" * (peer.get("id") == status.get("self")),
@@ -164,6 +178,7 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
                 owner,
                 str(peer.get("role", "")),
                 str(peer.get("version", "")),
+                str(peer.get("link") or ""),
                 _whole_note(peer, jobs),
             ]
             for peer, owner in zip(peers, _owners(peers), strict=True)
@@ -347,8 +362,14 @@ def _machines(
 
 def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: int) -> list[Line]:
     wide = width >= WIDE
+    has_links = width >= NARROW and any(peer.get("link") for _, peer, _ in rows)
     return table(
-        ["machine", "cores", "", *(["address", "owner", "role"] if wide else []), ""],
+        [
+            *("machine", "cores", ""),
+            *(["address", "owner", "role"] if wide else []),
+            *["link"] * has_links,
+            "",
+        ],
         [
             [
                 name,
@@ -363,7 +384,7 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
                     if wide
                     else []
                 ),
-                note,
+                *_link_and_note(peer, note, has_links),
             ]
             for (name, peer, note), owner in zip(
                 rows, _owners([row[1] for row in rows]), strict=True
@@ -371,6 +392,16 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
         ],
         width,
     )
+
+
+def _link_and_note(peer: Mapping[str, Any], note: Cell, has_column: bool) -> list[Cell]:
+    """Return the last cells of a machine's row. Without a column for the link, a relay is named in
+    the remark, unless the machine has another remark.
+    """
+    link = links.link_cell(peer)
+    if has_column:
+        return [link, ("", "") if note == link else note]
+    return [link if peer.get("link") == "relayed" and not note[0] else note]
 
 
 def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
@@ -386,7 +417,9 @@ def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
 
 def _whole_note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> str:
     update = f"update it: {peer['update']}" if peer.get("update") else ""
-    return "; ".join(filter(None, [_condition(peer, jobs)[0], update]))
+    relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.get("link") == "relayed" else ""
+    condition = peer.get("unreachable_because") or _condition(peer, jobs)[0]
+    return "; ".join(filter(None, [relayed, condition, update]))
 
 
 def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
@@ -401,6 +434,8 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
         kept = f"; its {plural(done, 'finished task')} are kept" if done else ""
         how, style = ("left", "dim") if peer.get("left") else ("gone", "red")
         return f"{how} {format_age(time.time() - float(peer.get('gone_s') or 0))}{kept}", style
+    if peer.get("link") == "unreachable":
+        return links.link_cell(peer)
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":

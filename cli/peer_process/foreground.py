@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from cli.display.console import StdoutClosed, console, is_terminal, size
+from cli.display.links import alone_warning
 from cli.display.overview import news_line, overview
 from cli.display.peer_log import LogHandler
 from grid.ipc.control_client import ControlError
@@ -47,6 +48,9 @@ def announce(ready: Mapping[str, Any], how: str = "") -> None:
     console.say(f"Serving at {ready.get('address', '')}{how}")
     if ready.get("note"):
         console.say(ready["note"])
+    if ready.get("alone"):
+        text = f"warning: {alone_warning(ready['alone'])}. It keeps trying. See: grid doctor"
+        console.say(text, "yellow")
     if ready.get("warning"):
         console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
     if ready.get("invite"):

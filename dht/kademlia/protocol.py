@@ -50,6 +50,7 @@ from dht.core.messages import (
 )
 from dht.core.records import Record, RecordError, antipode, verify_record
 from dht.kademlia.contact import Contact, Target
+from dht.kademlia.hearsay import Hearsay, Report
 from dht.kademlia.introductions import Introductions
 from dht.kademlia.routing import Table
 from dht.kademlia.rpc import Rpc, Unanswered
@@ -130,6 +131,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self._gone_s: OrderedDict[bytes, float] = OrderedDict()
         # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
+        self.hearsay = Hearsay()
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.
         self.lost_s = float("-inf")
@@ -159,6 +161,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.suspects.pop(contact.id, None)
         self.named.pop(contact.id, None)
         self.left.discard(contact.id)
+        self.hearsay.forget(contact.id)
         if state.advertised is not None:
             contact = Contact(contact.key, state.advertised)
         head = self.router.add_contact(contact)
@@ -211,6 +214,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def _remember_gone(self, contact: Contact) -> None:
         self.named.pop(contact.id, None)
+        self.hearsay.missed(contact.id, trio.current_time())
         self._gone_s[contact.id] = trio.current_time()
         self._gone_s.move_to_end(contact.id)
         if len(self._gone_s) > GONE_MAX:
@@ -398,7 +402,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     async def call_find_node(self, node_to_ask: Contact, node_to_find: Any) -> list[Contact]:
         found = await self._ask_for(node_to_ask, Kind.FIND, Find(node_to_find.id), Found)
-        return self._contacts(found.contacts)
+        return self._contacts(found.contacts, node_to_ask)
 
     async def call_find_value(
         self,
@@ -412,7 +416,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         values = await self._ask_for(
             node_to_ask, Kind.VALUE, Value(node_to_find.id, kind, page, at_antipode), Values
         )
-        return self._contacts(values.contacts), values.records, values.next
+        return self._contacts(values.contacts, node_to_ask), values.records, values.next
 
     async def call_store(self, node_to_ask: Contact, record: Record) -> bool:
         """Ask a contact to store `record`.
@@ -446,13 +450,14 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
             return False
         return True
 
-    def _contacts(self, infos: Sequence[ContactInfo]) -> list[Contact]:
+    def _contacts(self, infos: Sequence[ContactInfo], source: Contact) -> list[Contact]:
         """Convert another peer's report into contacts, preferring addresses from our own table."""
-        contacts = []
+        contacts, report, size = [], Report(source.id, trio.current_time()), len(self.router)
         for named in (Contact(key, (host, port)) for key, host, port in infos):
             held = self.router.get(named)
             if held is None and named.id != self.source_node.id:
                 self.meet(named)
+                self.hearsay.reported(named.id, report, size)
             if named.id != self.source_node.id:
                 contacts.append(held or named)
         return contacts

@@ -73,9 +73,11 @@ from grid.peer.members.profile import Profile, count_slots
 from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
 from grid.peer.network import locations
+from grid.peer.network.checkup import Checkup
 from grid.peer.network.links import Links
 from grid.peer.network.listening import listen, port_note
 from grid.peer.network.relays import Relays
+from grid.peer.network.solitude import Solitude
 from grid.peer.policy.access import Access
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
@@ -184,6 +186,7 @@ class Peer:
     jobs: JobRegistry
     mesh: Mesh
     links: Links
+    _solitude: Solitude
     services: Services
     replicas: ReplicaManager
     access: Access
@@ -243,6 +246,7 @@ class Peer:
                     self._rng,
                 )
                 self.links = Links(self.mesh, node)
+                self._solitude = Solitude(self.mesh, node, self.links, self._rng)
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(
@@ -417,7 +421,9 @@ class Peer:
             readiness,
             candidates,
         )
-        answers = JobAnswers(jobs, access.check_cancel, access.explain)
+        answers = JobAnswers(
+            jobs, access.check_cancel, lambda spec: access.explain(spec) + self.links.explain()
+        )
         queries = JobQueries(answers, mesh, membership.grid)
         owner_requests = OwnerRequests(jobs, queries, membership, overseer)
         answers.for_owner = owner_requests.answer
@@ -532,6 +538,7 @@ class Peer:
         )
         releases = Releases(node, mesh, self._profile, presence, members.name, overseer)
         releases.start()
+        relays = Relays(self._network, mesh, node)
         on_grid = GridCommands(
             membership.grid,
             node,
@@ -550,6 +557,9 @@ class Peer:
                 datagrams=node.counters, connections=mesh.counters, messages=router.counters
             ),
             releases,
+            self.links,
+            self._solitude,
+            Checkup(self._network, mesh, node, self.links, self._solitude, relays, self._profile),
         )
         on_jobs = Commands(
             queries, job_list, submissions, hosted, led, presence, services, node, owner_requests
@@ -561,10 +571,10 @@ class Peer:
         router.ready.set()
         members.start()
         overseer.start_soon(_end_restart, store, AsideBlobs(home.path, store))
-        relays = Relays(self._network, mesh, node)
         for run in (helper.run, gossip.run, presence.run, relays.run, self._maintain):
             overseer.keep(run)
-        overseer.keep(self.links.run)
+        overseer.keep(self.links.run, presence.tell)
+        overseer.keep(self._solitude.run)
         overseer.keep(locations.publish, node, mesh, relays)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(
@@ -591,7 +601,7 @@ class Peer:
         """
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
-        await self.members.knock()
+        alone = await self._solitude.why_at_start()
         notes = [port_note(self._options, self._profile.listening[1])]
         if self._options.wait:
             until_s = trio.current_time() + COMPANY_S
@@ -612,6 +622,7 @@ class Peer:
                 "address": self._profile.address,
                 "invite": invite,
                 "warning": self._profile.trust.warning,
+                "alone": alone,
                 "note": "\n".join(filter(None, notes)),
             }
         )

@@ -10,6 +10,7 @@ without them.
 - `appends.py` reports files that C code and subprocesses open for appending.
 - `capacity.py` finds the cores and memory that this process may use.
 - `files.py` has operations on files and descriptors.
+- `firewall.py` finds the command that would open a port in this machine's firewall.
 - `host.py` identifies the machine.
 - `loader.py` handles environment variables that are read at process start.
 - `memory.py` creates and shares in-memory files.

@@ -14,7 +14,10 @@ two connections from one race.
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
+import socket
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
@@ -361,5 +364,7 @@ def brief(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror is None and cause is not None:
         return brief(cause.exceptions[0] if isinstance(cause, BaseExceptionGroup) else cause)
     if isinstance(error, OSError) and error.strerror:
-        return error.strerror.lower()
+        # trio's own text repeats the address. Errors of name resolution have other numbers.
+        is_system = error.errno in errno.errorcode and not isinstance(error, socket.gaierror)
+        return (os.strerror(error.errno or 0) if is_system else error.strerror).lower()
     return str(error) or type(error).__name__

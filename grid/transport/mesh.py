@@ -41,7 +41,7 @@ from dht.supervision import Overseer, contained
 from grid.protocol import codec
 from grid.transport import compression
 from grid.transport.channel import Path, SecureChannel
-from grid.transport.dialling import AddressBook, Dialler, Locate
+from grid.transport.dialling import AddressBook, Dialler, Locate, brief
 from grid.transport.errors import BlobMissing, HandshakeError, PeerUnreachable, Refused, RemoteError
 from grid.transport.frames import DIAL_ME, MESSAGE, TWIN, Frame
 from grid.transport.handler import MeshHandler as MeshHandler
@@ -532,16 +532,21 @@ class Mesh:
                 await self._dialler.open(address, PEER, self.id, self.twins.compare_with_self)
             ).aclose()
 
-    async def knock(self, address: Address) -> Hello | None:
+    async def knock(
+        self, address: Address, failed: Callable[[str], None] = lambda error: None
+    ) -> Hello | None:
         """Return the hello of the member at `address`, or None. No connection is kept.
 
-        If our own membership was revoked, that member sends the signed revocation as proof.
+        `failed` is told the reason for a failure. If our own membership was revoked, that member
+        sends the signed revocation as proof.
         """
-        with suppress(OSError, HandshakeError):
+        try:
             channel = await self._dialler.open(address, KNOCK)
             await channel.aclose()
-            return channel.hello
-        return None
+        except (OSError, HandshakeError) as error:
+            failed(brief(error))
+            return None
+        return channel.hello
 
     # ---- dialling ----
 

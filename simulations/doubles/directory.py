@@ -142,6 +142,10 @@ class DirectoryNode:
         """See `Node.has_left`."""
         return peer in self.left
 
+    def hearsay(self) -> dict[PeerId, Any]:
+        """See `Node.hearsay`. These nodes tell each other nothing."""
+        return {}
+
     def neighbours(self, n: int) -> list[Contact]:
         """See `Node.neighbours`."""
         return self._nearest(self._me)[:n]

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from grid.peer.members.members import Members
     from grid.peer.members.presence import Presence
     from grid.peer.members.profile import Profile
+    from grid.peer.network.checkup import Checkup
+    from grid.peer.network.links import Links
+    from grid.peer.network.solitude import Solitude
     from grid.peer.policy.quarantine import Quarantine
     from grid.transport.mesh import Mesh
 
@@ -68,6 +71,9 @@ class GridCommands:
     refused: Callable[[], dict[str, dict[str, int]]]
     """A function that returns the counts of the traffic that this peer has rejected."""
     releases: Releases
+    links: Links
+    solitude: Solitude
+    checkup: Checkup
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers, keyed by the method names that clients send."""
@@ -105,8 +111,15 @@ class GridCommands:
                 nursery.start_soon(ask_jobs)
                 for contact in contacts:
                     nursery.start_soon(ask, contact)
+        unreachable = self.links.unreachable()
+        for peer in unreachable:
+            if peer not in rows or rows[peer]["state"] == "silent":
+                rows.setdefault(peer, _unanswered(peer, "silent", presence))
+                rows[peer]["name"] = self.links.name(peer)
         names = {row["name"] for row in rows.values()}
         for peer, gone_s in presence.gone().items():
+            if peer in unreachable:
+                continue
             # A lost machine (one that we have lost contact with) is shown as "gone", unless it has
             # just answered. A lost machine is left out if it has no row yet and another row has its
             # name. It has then probably rejoined with a new identity.
@@ -129,6 +142,7 @@ class GridCommands:
         roles = self.members.directory.roles()
         for peer, found in (*rows.items(), (me, own)):
             found["role"] = roles.get(peer, "")
+            found |= self._link(peer, unreachable.get(peer, ""))
         for peer, address in presence.copies().items():
             (own if peer == me else rows.get(peer, {}))["copy"] = address
         for peer, owner, job, until_s in self.quarantine.findings():
@@ -148,11 +162,22 @@ class GridCommands:
             # Running jobs come first. The sort is stable, so each group stays ordered newest first.
             "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],
             "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
+            "alone": self.solitude.why(),
             "refused": self.refused(),
             "updates": updates,
             "news": [
                 {"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news
             ],
+        }
+
+    def _link(self, peer: PeerId, why: str) -> dict[str, Any]:
+        """Return a row's keys about the link to `peer`. `why` is "" unless it is unreachable."""
+        way, relay, _ = ("unreachable", None, why) if why else self.links.of(peer)
+        return {
+            "link": way,
+            "relay": relay.hex() if relay else "",
+            "relay_name": self.links.name(relay) if relay else "",
+            "unreachable_because": why,
         }
 
     async def trust(self, call: Call) -> Any:
@@ -210,32 +235,14 @@ class GridCommands:
 
     async def doctor(self, call: Call) -> Any:
         """Return those checks of `grid doctor` that need a running peer."""
-        others = len([contact for contact in self.node.contacts() if contact.id != self.jobs.me])
-        connected = len(self.mesh.connected())
-        text, hint = f"other machines: {others} known, {connected} connected", ""
-        if not others:
-            text, hint = (
-                "no other member found",
-                "start the other machines' peers. If they are running, get an invite from "
-                "one of them and type: grid join - <<<INVITE",
-            )
         outdated = await self.releases.outdated()
-        # Machines with a different protocol version can't be connected to. That is not a network
-        # problem, so they are left out of the check for reachability.
-        incompatible = {
+        incompatible = [
             PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]
-        }
-        reachable = {contact.id for contact in self.node.contacts()} - {
-            self.jobs.me,
-            *incompatible,
-            *self.mesh.incompatible(),
-        }
-        ok = connected > 0 if reachable or connected else None
-        reach = {"name": "reach", "ok": ok if others else None, "text": text, "hint": hint}
+        ]
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
         return {
             "checks": [
-                reach,
+                *await self.checkup.run(incompatible),
                 *self.profile.trust.checks(shares),
                 refusals.check(self.refused()),
                 *update_checks(outdated),

@@ -19,8 +19,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-import trio
-
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
 from dht.network import Address, Network
@@ -45,11 +43,6 @@ if TYPE_CHECKING:
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
 
-KNOCK_EVERY_S: Final = 15.0
-"""The interval at which a peer without any contacts calls `Members.knock`."""
-KNOCK_S: Final = 1.0
-KNOCKS_MAX: Final = 8
-"""The number of addresses that `Members.knock` tries at once."""
 NAMED_MAX: Final = 8
 """The maximum number of newly revoked machines that are reported to the user after one change of
 the roster.
@@ -122,7 +115,6 @@ class Members:
         self.overseer.start_soon(self.admission.republish)
         self.overseer.keep(self.directory.run)
         self.overseer.keep(self.renewal.run)
-        self.overseer.keep(self._keep_knocking)
 
     def up(self, peer: PeerId, hello: Hello) -> None:
         """Compare rosters with a peer that has just connected, and record its name."""
@@ -203,23 +195,3 @@ class Members:
         except MembershipError:
             return b""
         return self.sync.roster.page()
-
-    # ---- finding out whether this machine was revoked ----
-
-    async def knock(self) -> None:
-        """If this peer has no contacts, connect to known addresses to learn whether it was revoked.
-
-        The DHT ignores a revoked machine without giving a reason. In contrast, a peer that refuses
-        a connection from a revoked machine sends it the signed revocation.
-        """
-        if not self.node.contacts() and not self.mesh.connected():
-            addresses = list(dict.fromkeys(self.node.known))
-            with trio.move_on_after(KNOCK_S):
-                async with trio.open_nursery() as nursery:
-                    for address in self.rng.sample(addresses, min(len(addresses), KNOCKS_MAX)):
-                        nursery.start_soon(self.mesh.knock, address)
-
-    async def _keep_knocking(self) -> None:
-        while True:
-            await trio.sleep(KNOCK_EVERY_S)
-            await self.knock()

@@ -2,9 +2,13 @@
 
 A member is *unreachable* if it is running, and yet a dial to it has failed. Both halves need
 evidence. Most members of a large grid are not connected at any given time, and that means nothing.
-A machine that is switched off can't be dialled either, but it is *gone*. The evidence that a member
-runs is that it answers in the DHT after the dial has failed, or that a neighbour is connected to
-it.
+A machine that is switched off can't be dialled either, but it is *gone*. Any of these shows that a
+member is running:
+
+- It answers in the DHT after the dial has failed.
+- A neighbour is connected to it (see `grid.transport.paths.routes`).
+- Other members keep reporting it in the DHT (see `dht.kademlia.hearsay`). This takes longest, but
+  works even if no neighbour is connected to it, or if either runs an older release.
 
 A background task tests only the members that give cause for doubt, so asking for a verdict costs no
 traffic and no time. This module affects only what users read, and never what the peer decides.
@@ -12,15 +16,18 @@ traffic and no time. This module affects only what users read, and never what th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import trio
 
 from dht.core.identity import PeerId
 from dht.node import Contact, Unanswered
-from grid.transport.errors import TransportError
+from grid.protocol import features
+from grid.transport.errors import PeerUnreachable
+from grid.transport.limits import CONNECT_S
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -28,11 +35,15 @@ if TYPE_CHECKING:
 
 CHECK_S: Final = 1.0
 TESTS_MAX: Final = 8
-"""The number of members that are tested at once."""
+"""The number of members that the background task tests at once."""
 TEST_AGAIN_S: Final = 30.0
 """The time after which a member is tested again, since a firewall may have been opened."""
 ASK_S: Final = 2.0
 """The time that a member which can't be dialled gets to answer in the DHT."""
+NAMED_MAX: Final = 5
+"""The number of machines that one message names. The others are counted."""
+ERROR_CHARS_MAX: Final = 200
+OPEN_PORT: Final = "open the peer's TCP port on one of the two machines, as grid doctor says there"
 
 
 class Reach(NamedTuple):
@@ -41,7 +52,22 @@ class Reach(NamedTuple):
     way: Literal["direct", "relayed", "unreachable"] | None
     relay: PeerId | None = None
     why: str = ""
-    """The reason why the member is unreachable, as a clause in which "it" is the member."""
+
+
+class Obstacle(NamedTuple):
+    """The reason why this machine can't reach another one, and what would help."""
+
+    why: str
+    remedy: str
+
+
+@dataclass
+class _Failure:
+    """A failed dial, and the signs of life that the member gave in the same test."""
+
+    error: str
+    has_answered: bool = False
+    reported_by: PeerId | None = None
 
 
 class Links:
@@ -52,75 +78,145 @@ class Links:
         """A function that returns a member's name, even if it has never been connected."""
         self._mesh = mesh
         self._node = node
-        self._failed: dict[PeerId, bool] = {}
-        """The members whose last test failed. The value is true if one answered in the DHT."""
+        self._failures: dict[PeerId, _Failure] = {}
         self._tested_s: dict[PeerId, float] = {}
+
+    # ---- verdicts ----
 
     def of(self, peer: PeerId) -> Reach:
         """Return the way in which `peer` is reached."""
         if (path := self._mesh.path(peer)) is not None:
             return Reach("direct" if path.relay is None else "relayed", path.relay)
-        why = self.unreachable().get(peer) if peer in self._failed else None
+        why = self.unreachable().get(peer) if peer in self._failures else None
         return Reach("unreachable", why=why) if why else Reach(None)
 
     def unreachable(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
-        if not self._failed:
-            return {}
-        beyond, contacts = self._mesh.paths.routes.beyond(), self._contacts()
-        return {
-            peer: self._why(peer, beyond.get(peer, []))
-            for peer, has_answered in self._failed.items()
-            if self._mesh.path(peer) is None
-            and (peer in beyond or (has_answered and peer in contacts))
-        }
+        return {peer: each.why for each, peers in self.obstacles().items() for peer in peers}
 
-    def _why(self, peer: PeerId, common: list[PeerId]) -> str:
+    def obstacles(self) -> dict[Obstacle, list[PeerId]]:
+        """Return the members that are running but can't be reached, grouped by the reason."""
+        found: dict[Obstacle, list[PeerId]] = {}
+        if not self._failures:
+            return found
+        beyond, contacts = self._mesh.paths.routes.beyond(), self._contacts()
+        for peer, failure in self._failures.items():
+            answers = failure.has_answered and peer in contacts
+            common = beyond[peer][0] if peer in beyond else failure.reported_by
+            if self._mesh.path(peer) is None and (answers or common):
+                obstacle = self._obstacle(peer, answers, common, peer in beyond)
+                found.setdefault(obstacle, []).append(peer)
+        return found
+
+    def _obstacle(
+        self, peer: PeerId, answers: bool, common: PeerId | None, is_joined: bool
+    ) -> Obstacle:
+        """Return the reason why `peer` is unreachable.
+
+        `answers` is true if it answers in the DHT. `common` is a member that has seen it, and
+        `is_joined` is true if that member has a connection to it that could be relayed.
+        """
         if relays := self._mesh.paths.relays_to(peer):
-            return f"it takes no connection from here, not even through {self.name(relays[0])}"
-        if common:
-            return (
-                f"neither machine can dial the other, and {self.name(common[0])}, which reaches "
-                "both, does not relay"
-            )
-        return "neither machine can dial the other, and no member that relays reaches both"
+            relay = self.name(relays[0])
+            why = f"no connection gets through, not even with {relay} as a relay"
+            return Obstacle(why, f"grid doctor on {relay}")
+        start = (
+            "UDP gets through, but TCP does not"
+            if answers and not self._node.is_tunnelled(peer)
+            else "neither machine can dial the other"
+        )
+        if common is not None and (hello := self._mesh.hello(common)) is not None:
+            name = self.name(common)
+            if is_joined:
+                remedy = f"on {name}, type: grid leave; grid join -d --relay. Or {OPEN_PORT}"
+                return Obstacle(f"{start}, and {name} does not relay", remedy)
+            if features.PATHS not in hello.features:
+                why = f"{start}, and the peergrid on {name} is too old to relay"
+                return Obstacle(why, f"update peergrid on {name}. Or {OPEN_PORT}")
+        return Obstacle(
+            f"{start}, and no member can relay between them",
+            f"{OPEN_PORT}. Or add a machine that both can dial. Relays work only between machines "
+            "with a current peergrid, so update the other machine if it is older",
+        )
+
+    def error(self, peer: PeerId) -> str:
+        """Return the errors of the last failed dial to `peer`, by address, or ""."""
+        return failure.error if (failure := self._failures.get(peer)) else ""
+
+    # ---- for commands ----
+
+    def names(self, peers: Sequence[PeerId]) -> str:
+        """Return the names of one or more members as a phrase, such as "desk, lap and 7 more"."""
+        names = sorted(map(self.name, peers[:NAMED_MAX]))
+        *first, last = names + [f"{len(peers) - NAMED_MAX} more"] * (len(peers) > NAMED_MAX)
+        return f"{', '.join(first)} and {last}" if first else last
+
+    def explain(self) -> list[dict[str, Any]]:
+        """Return the lines of `grid explain` for a job that this peer leads."""
+        here = self.name(self._mesh.id)
+        return [
+            {
+                "code": "unreachable",
+                "text": (
+                    f"{self.names(peers)} can't be reached from {here}, and so can't work on the "
+                    f"job: {obstacle.why}. On {here}, see: grid doctor"
+                ),
+                "tasks": 0,
+            }
+            for obstacle, peers in self.obstacles().items()
+        ]
+
+    # ---- testing ----
 
     def _contacts(self) -> dict[PeerId, Contact]:
-        return {each.id: each for each in self._node.contacts() if each.id != self._mesh.id}
+        return {each.id: each for each in self._node.contacts()}
 
-    async def run(self) -> None:
-        """Keep testing the doubtful members, until cancelled."""
+    def unconnected(self) -> list[PeerId]:
+        """Return the members that seem to run but aren't connected. The doubtful come first."""
+        doubts = self._doubts()
+        return sorted(doubts, key=lambda peer: not doubts[peer])
+
+    def _doubts(self) -> dict[PeerId, bool]:
+        """Return the unconnected members that seem to run. The value is true for doubtful ones."""
+        mesh, contacts, now_s = self._mesh, self._contacts(), trio.current_time()
+        reported = [
+            peer
+            for peer, report in self._node.hearsay().items()
+            if now_s < report.at_s + 2 * TEST_AGAIN_S
+        ]
+        return {
+            peer: peer in self._failures
+            or bool(mesh.failure(peer))
+            or not (peer in contacts or mesh.paths.relays_to(peer))
+            for peer in (*contacts, *mesh.paths.routes.beyond(), *reported)
+            if peer != mesh.id and mesh.path(peer) is None and not self._node.has_left(peer)
+        }
+
+    async def run(self, tell: Callable[[str], None]) -> None:
+        """Keep testing the doubtful members, until cancelled. `tell` gets news for the user."""
+        told: dict[PeerId, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
                 await trio.sleep(CHECK_S)
                 for peer in self._due()[: TESTS_MAX - len(nursery.child_tasks)]:
                     self._tested_s[peer] = trio.current_time()
                     nursery.start_soon(self._test, peer)
+                for obstacle, peers in self.obstacles().items():
+                    if new := [peer for peer in peers if peer not in told]:
+                        tell(f"can't reach {self.names(new)}: {obstacle.why}. See: grid doctor")
+                told = self.unreachable()
 
     def _due(self) -> list[PeerId]:
         """Return the doubtful members that are due for a test, and forget outdated results."""
-        mesh, now_s = self._mesh, trio.current_time()
-        contacts = self._contacts()
-        apart = {
-            peer: None
-            for peer in (*contacts, *mesh.paths.routes.beyond())
-            if peer != mesh.id and mesh.path(peer) is None
-        }
-        self._failed = {peer: each for peer, each in self._failed.items() if peer in apart}
+        doubts, now_s = self._doubts(), trio.current_time()
+        self._failures = {peer: each for peer, each in self._failures.items() if peer in doubts}
         self._tested_s = {
             peer: at_s
             for peer, at_s in self._tested_s.items()
-            if peer in apart and now_s < at_s + TEST_AGAIN_S
+            if peer in doubts and now_s < at_s + TEST_AGAIN_S
         }
         return [
-            peer
-            for peer in apart
-            if peer not in self._tested_s
-            and (
-                peer in self._failed
-                or mesh.failure(peer)
-                or not (peer in contacts or mesh.paths.relays_to(peer))
-            )
+            peer for peer, doubtful in doubts.items() if doubtful and peer not in self._tested_s
         ]
 
     async def test(self, peers: Iterable[PeerId]) -> None:
@@ -131,15 +227,23 @@ class Links:
                     nursery.start_soon(self._test, peer)
 
     async def _test(self, peer: PeerId) -> None:
-        with suppress(TransportError):
+        began_s, failure = trio.current_time(), None
+        try:
             await self._mesh.connect(peer)
-        # A member with another protocol version is reachable. It has a message of its own.
-        if self._mesh.path(peer) is not None or peer in self._mesh.incompatible():
-            self._failed.pop(peer, None)
+        except PeerUnreachable as error:
+            # A member with another protocol version is reachable. It has a message of its own.
+            if peer not in self._mesh.incompatible():
+                failure = _Failure(error.why[:ERROR_CHARS_MAX])
+        if failure is None:
+            self._failures.pop(peer, None)
             return
-        has_answered = False
+        self._failures.setdefault(peer, failure)
         if (contact := self._contacts().get(peer)) is not None:
             with suppress(OSError, Unanswered):
                 await self._node.ask_info(contact, ASK_S)
-                has_answered = True
-        self._failed[peer] = has_answered
+                failure.has_answered = True
+        # A failing dial looks the member up in the DHT, which renews the reports about it. The dial
+        # may be older than this test, since callers share one.
+        elif (report := self._node.hearsay().get(peer)) and report.at_s >= began_s - CONNECT_S:
+            failure.reported_by = report.by
+        self._failures[peer] = failure

@@ -123,6 +123,11 @@ class Relay:
     def __len__(self) -> int:
         return len(self._circuits)
 
+    def members(self) -> list[PeerId]:
+        """Return the members at the ends of the circuits."""
+        ends = (end.id for each in self._circuits for end in (each.caller, each.target))
+        return list(dict.fromkeys(ends))
+
     def open(self, nursery: Nursery, caller: Link, target: Link, ticket: bytes) -> None:
         """Start a circuit between two neighbours. Raises RemoteError if there is no room."""
         circuit = _Circuit(caller.channel.hello, target.channel.hello)

@@ -77,4 +77,4 @@ async def test_failed_dial_names_each_address(autojump_clock: MockClock) -> None
         with pytest.raises(PeerUnreachable) as failure:
             await a.mesh.connect(b.id, [("b-router", PORT), ("closed", PORT)])
         assert f"b-router:{PORT}: no answer" in failure.value.why
-        assert f"closed:{PORT}: nothing listens" in failure.value.why
+        assert f"closed:{PORT}: connection refused" in failure.value.why

@@ -1,0 +1,110 @@
+"""Finds out why a machine that has joined a grid reaches none of its members.
+
+Such a machine would otherwise look just like a healthy grid of one. The DHT keeps trying the known
+addresses, but a datagram that is lost gives no reason. A TCP connection does, so this module
+*knocks* at those addresses: it connects, runs the handshake and hangs up.
+
+Knocking is also how a revoked machine learns of its fate. The DHT ignores such a machine, but a
+peer that refuses its connection sends it the signed revocation.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import random
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.address import Address, format_address
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.network.links import Links
+    from grid.transport.mesh import Mesh
+
+KNOCK_EVERY_S: Final = 15.0
+KNOCK_S: Final = 1.0
+KNOCKS_MAX: Final = 8
+"""The number of addresses that are tried at once."""
+NAMED_MAX: Final = 3
+"""The number of addresses that a message names."""
+FIRST_LINK_S: Final = 3.0
+LOOK_S: Final = 0.01
+"""A starting peer that has contacts looks for its first connection at intervals of `LOOK_S`, and
+for at most `FIRST_LINK_S`.
+"""
+REFUSED: Final = os.strerror(errno.ECONNREFUSED).lower()
+
+
+class Solitude:
+    """The reasons why this peer is alone, if it is."""
+
+    def __init__(self, mesh: Mesh, node: Node, links: Links, rng: random.Random) -> None:
+        self._mesh = mesh
+        self._node = node
+        self._links = links
+        self._rng = rng
+        self._errors: dict[Address, str] = {}
+        """The error at each address of the last round of knocks, if all of them failed."""
+
+    def why(self) -> str:
+        """Return why no member is reached, or "" if one is, or if this machine knows of none."""
+        if self._mesh.connected():
+            return ""
+        for obstacle, peers in self._links.obstacles().items():
+            return f"can't reach {self._links.names(peers)}: {obstacle.why}"
+        if self._node.contacts() or not self._errors:
+            return ""
+        tried = [f"{format_address(at)} ({error})" for at, error in sorted(self._errors.items())]
+        cause = (
+            "the peers there are stopped"
+            if self.are_others_stopped()
+            else "those machines are off or have moved, or a firewall is in the way"
+        )
+        return f"no member answers at {', '.join(tried[:NAMED_MAX])}. Probably {cause}"
+
+    def are_others_stopped(self) -> bool:
+        """Return whether each known address leads to a machine on which no peer listens."""
+        return all(error == REFUSED for error in self._errors.values())
+
+    async def why_at_start(self) -> str:
+        """Like `why`, for a peer whose DHT has just tried its known addresses once."""
+        await self.knock()
+        mesh, contacts = self._mesh, self._node.contacts()[:KNOCKS_MAX]
+        if mesh.connected() or not contacts:
+            return self.why()
+        for contact in contacts:
+            mesh.connect_soon(contact.id, [contact.address])
+        with trio.move_on_after(FIRST_LINK_S):
+            while not (mesh.connected() or mesh.incompatible()):  # noqa: ASYNC110
+                await trio.sleep(LOOK_S)
+            return ""
+        names = self._links.names([contact.id for contact in contacts])
+        return f"UDP works with {names}, but no TCP connection gets through so far"
+
+    async def knock(self) -> None:
+        """Knock at some of the known addresses, unless this peer has found a member."""
+        if self._node.contacts() or self._mesh.connected():
+            self._errors = {}
+            return
+        known = list(dict.fromkeys(self._node.known))
+        chosen = self._rng.sample(known, min(len(known), KNOCKS_MAX))
+        errors = dict.fromkeys(chosen, "no answer")
+
+        async def knock(address: Address) -> None:
+            if await self._mesh.knock(address, lambda error: errors.update({address: error})):
+                del errors[address]
+
+        with trio.move_on_after(KNOCK_S):
+            async with trio.open_nursery() as nursery:
+                for address in chosen:
+                    nursery.start_soon(knock, address)
+        self._errors = errors if len(errors) == len(chosen) else {}
+
+    async def run(self) -> None:
+        """Knock now and then while this peer is alone, until cancelled."""
+        while True:
+            await trio.sleep(KNOCK_EVERY_S)
+            await self.knock()
