@@ -601,7 +601,6 @@ class Peer:
         """
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
-        alone = await self._solitude.why_at_start()
         notes = [port_note(self._options, self._profile.listening[1])]
         if self._options.wait:
             until_s = trio.current_time() + COMPANY_S
@@ -610,6 +609,7 @@ class Peer:
                     notes.append(ALONE_NOTE)
                     break
                 await trio.sleep(LOOK_S)
+        alone = await self._solitude.why_at_start()
         invite = ""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
             invite = await self._new_invite()

@@ -64,6 +64,7 @@ def test_detached_join_returns_when_admitted_and_connected(grid: Grid) -> None:
         assert re.search(r"laptop \(\w+\) has joined", admitted.err)
         done = joining.finish()
         assert done.status == 0, done.err
+        assert "keeps trying" not in done.err
         assert len(new.status()["peers"]) == 2
 
 
