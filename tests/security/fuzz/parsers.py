@@ -45,12 +45,15 @@ from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.scheduler.verify import differences
 from grid.storage.blobs.manifest import Manifest
 from grid.transport import compression, noise
+from grid.transport.codes.code import MistypedCode, ShortCode
+from grid.transport.codes.exchange import KeyExchange, SharedKey
 from grid.transport.errors import HandshakeError
 from grid.transport.hello import Hello
 from grid.transport.paths import messages as paths
 from grid.worker import archive, result_hashes
 from tests.security.fuzz.inputs import ESCAPES, Inputs, modules, mutated, structs
 from tests.transport.support import Grid
+from tests.transport.test_codes import CODE
 from tests.transport.test_join import invite_to
 
 KEY = Identity(bytes(32))
@@ -176,6 +179,7 @@ def parsers(folder: Path) -> dict[str, Parser]:
             _json(shape), lambda data, method=method: codec.encode(answers.read(method, data))
         )
     invite = invite_to(Grid(), ("desk", 4743)).encode().encode()
+    element = b"A" + KEY.public  # A public key is a valid point for SPAKE2 too.
     return found | {
         "messages": Parser(_of(messages.AnyMessage), messages.decode),
         "raft": Parser(_of(raft.RaftMessage), raft.decode),
@@ -219,6 +223,19 @@ def parsers(folder: Path) -> dict[str, Parser]:
         ),
         "invite": Parser(
             lambda _: invite, lambda data: Invite.decode(data.decode("latin-1")), InviteError
+        ),
+        "short code": Parser(
+            lambda _: CODE.text.encode(),
+            lambda data: ShortCode.parse(data.decode("latin-1")),
+            MistypedCode,
+        ),
+        "short code element": Parser(
+            lambda _: element, lambda data: KeyExchange(CODE, inviting=True).finish(data), ()
+        ),
+        "short code sealed invite": Parser(
+            lambda _: SharedKey(KEY.public).seal(invite.decode()),
+            lambda data: SharedKey(KEY.public).unseal(data),
+            (),
         ),
         "address": Parser(
             lambda _: b"[::1]:4743", lambda data: parse_address(data.decode("latin-1")), ()

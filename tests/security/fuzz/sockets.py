@@ -30,7 +30,7 @@ from grid.transport.service import ReadBlob
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, runs
 from tests.program import ROOT
-from tests.security.fuzz import paths, strangers
+from tests.security.fuzz import codes, paths, strangers
 from tests.security.fuzz.inputs import ODD, Inputs, mutated, twisted
 from tests.security.fuzz.member import JOB, Member, member_beside
 
@@ -38,7 +38,8 @@ GROWTH_MIB_MAX = 200
 SHARES = {
     "control": 0.1,
     "handshakes": 0.05,
-    "datagrams": 0.35,
+    "codes": 0.02,
+    "datagrams": 0.33,
     "messages": 0.379,
     "paths": 0.1,
     "locations": 0.001,
@@ -82,6 +83,9 @@ class Attacks:
 
     async def locations(self, count: int) -> None:
         await paths.records(self.member, self.rng, count)
+
+    async def codes(self, count: int) -> None:
+        await codes.exchanges(self.peer, self.rng, self.inputs, count)
 
     def _message(self) -> tuple[bytes, bool]:
         """Return a message, and whether to send it as a request."""
