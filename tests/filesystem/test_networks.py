@@ -95,7 +95,7 @@ async def test_a_running_machine_is_named_and_never_given_up(lab: Lab) -> None:
     assert report["unreachable"] == await ask(c, Unreachable())
     (machine,) = report["unreachable"]
     assert machine["name"] == a.name
-    assert f"{vm.name}, which reaches both, does not relay" in machine["why"]
+    assert machine["why"] == c.peer.links.unreachable()[a.identity.id]
 
     ((_, size, blob, *_),), _, _ = await ask(c, List("a", 0))
     vm.peer.files.node.holdings.quota_bytes = 1
