@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import islice
 from typing import Final
 
 import trio
@@ -43,6 +44,8 @@ DIAL_BACKS: Final = (1.0, 5)
 """The lower limit on one member's requests to be dialled back."""
 SEEN_HOSTS_MAX: Final = 2
 """The number of addresses that `Paths.seen_hosts` returns: usually one for each IP version."""
+WITNESSES_MAX: Final = 32
+"""The number of links that `Paths.seen_hosts` looks at. It runs for each handshake."""
 
 
 class Paths:
@@ -143,9 +146,10 @@ class Paths:
 
     def seen_hosts(self) -> list[str]:
         """Return the addresses from which most connected members see this machine."""
-        seen = (parse_address(link.channel.hello.seen) for link in self.routes.links.values())
+        channels = [link.channel for link in islice(self.routes.links.values(), WITNESSES_MAX)]
+        seen = (parse_address(channel.hello.seen) for channel in channels)
         hosts = Counter(each[0] for each in seen if each and messages.is_endpoint(each))
-        own = {link.channel.path.local_host for link in self.routes.links.values()}
+        own = {channel.path.local_host for channel in channels}
         # A link-local address has a "%" and an interface, and is of no use to other members.
         others = [host for host, _ in hosts.most_common() if host not in own and "%" not in host]
         return others[:SEEN_HOSTS_MAX]
