@@ -4,7 +4,7 @@ Imports cost a command 0.3 s of processor time and a peer 0.6 s, and the tests s
 thousand such processes. Each fork gets its own session, environment, working folder and exit
 status. If a fork can't imitate a fresh start, it executes the command normally instead. That
 happens if the command doesn't start with `PROGRAM`, or if its environment differs from the
-template's.
+template's. A fork carries out the prefix `ip netns exec NAME` itself.
 
 The template has only one thread, so forking is safe. A command's output goes to files, so the
 command never blocks on a full pipe.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import ctypes
 import functools
 import gc
 import importlib
@@ -47,6 +48,7 @@ import.
 """
 REQUEST_BYTES_MAX = 1 << 17
 """The size limit for a command's arguments and environment, which is half a socket's buffer."""
+IN_NAMESPACE = ["ip", "netns", "exec"]
 POLL_S = 0.02
 NUMBER = struct.Struct("i")
 
@@ -243,6 +245,11 @@ def _run(
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
+    if command[:3] == IN_NAMESPACE and command[4 : 4 + len(PROGRAM)] == PROGRAM:
+        with open(f"/run/netns/{command[3]}") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"can't enter the namespace {command[3]}")
+        command = command[4:]
     if environment | OWN != os.environ | OWN or command[: len(PROGRAM)] != PROGRAM:
         os.execvpe(command[0], command, environment)
     os.environ.clear()
