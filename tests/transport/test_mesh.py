@@ -213,7 +213,7 @@ async def test_nobody_there(clock: Any, world: World, grid: Grid) -> None:
         with pytest.raises(PeerUnreachable, match="no address is known for it"):
             await one.mesh.send(stranger, b"x")
         await two.stop()
-        with pytest.raises(PeerUnreachable, match=r"refused|nothing listens"):
+        with pytest.raises(PeerUnreachable, match="refused"):
             await one.mesh.connect(two.id)
         located = one.located
         with pytest.raises(PeerUnreachable):
@@ -598,7 +598,7 @@ async def test_why_an_address_leads_nowhere(clock: Any, world: World, grid: Grid
         free = ("host-9", 9) if world.memory is not None else ("127.0.0.1", 1)
         for number, (address, why) in enumerate(
             (
-                (free, "no host|refused|failed"),
+                (free, "no route to host|refused|failed"),
                 (one.address, "another peer|this peer's own"),
                 (foreign.address, "another grid"),
             )
