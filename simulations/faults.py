@@ -54,8 +54,8 @@ class Fault:
     def victim(self) -> Host | None:
         """Pick a running host that matches the option `who`, or return None if there is none.
 
-        `who` is "any", "leader", "helper" (a host that leads no job), "submitter", or a host's
-        number.
+        `who` is "any", "leader", "helper" (a host that leads no job), "submitter", "relay" (a host
+        that carries a circuit), or a host's number.
         """
         who = self.options.get("who", "any")
         hosts = self.up
@@ -65,6 +65,8 @@ class Fault:
             hosts = [host for host in hosts if leads(host)]
         elif who == "helper":
             hosts = [host for host in hosts if not leads(host)]
+        elif who == "relay":
+            hosts = [host for host in hosts if circuits(host)]
         elif who == "submitter":
             hosts = [host for host in hosts if any(job.host is host for job in self.scene.jobs)]
         return self.rng.choice(hosts) if hosts else None
@@ -88,6 +90,8 @@ class Fault:
         If `back_s` is negative, the restart is left to the caller or to `heal`.
         """
         power = self.chance("power", 0.3)
+        if circuits(host):
+            self.scene.count("relays lost")
         with trio.CancelScope(shield=True):
             await host.kill(power=power)
         self.scene.count("kills")
@@ -124,6 +128,11 @@ def leads(host: Host) -> bool:
     return host.peer is not None and any(
         lead.output.outcome is None for lead in host.peer.jobs.led.values()
     )
+
+
+def circuits(host: Host) -> int:
+    """Return the number of circuits that the host's peer carries for others."""
+    return len(host.peer.mesh.paths.relay) if host.peer is not None and host.ready.is_set() else 0
 
 
 async def kill(fault: Fault) -> None:
@@ -212,6 +221,20 @@ async def partition(fault: Fault) -> None:
         await trio.sleep(fault.draw("last", ["exp", 6]))
         scene.trace.add("mend", "+".join(near))
         scene.network.heal(near, far)
+
+    await fault.rounds(act)
+
+
+async def move(fault: Fault) -> None:
+    """Carry a host from its site to another one, where it stays. Its peer keeps running."""
+
+    async def act() -> None:
+        network = fault.scene.network
+        host = fault.rng.choice([host for host in fault.scene.hosts if host.network.site])
+        site = fault.rng.choice([s for s in network.sites.values() if s is not host.network.site])
+        fault.scene.trace.add("move", host.name, site.name)
+        fault.scene.count("moves")
+        network.move(host.name, site.name)
 
     await fault.rounds(act)
 
@@ -459,6 +482,7 @@ KINDS: dict[str, Kind] = {
         churn,
         preempt,
         partition,
+        move,
         rolling,
         poweroff,
         disk,

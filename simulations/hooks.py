@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any, get_args
 
@@ -24,6 +24,8 @@ from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
 from grid.scheduler.scheduler import Scheduler
 from grid.storage.job_output import JobOutput
+from grid.transport.channel import SecureChannel, Way
+from grid.transport.link import Link
 from simulations.checks import Checks
 from simulations.doubles.sources import here
 from simulations.scene import Scene
@@ -138,6 +140,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (JobOutput, "hold", checked_hold),
         (Scheduler, "sweep", checked_sweep),
         *_ledger(scene),
+        *_paths(scene, name_of),
         *CHEAP,
         *(SMALL if scene.scenario.small_batches else []),
     ]
@@ -214,6 +217,26 @@ def _ledger(scene: Scene) -> list[tuple[Any, str, Any]]:
         (HostedJobs, "restored", replaced),
         (HostedJobs, "took_over", leads),
     ]
+
+
+def _paths(scene: Scene, name_of: Callable[[bytes], str]) -> list[tuple[Any, str, Any]]:
+    """Return the patches that trace and count relayed links, and their moves to direct paths."""
+    run, move = Link.run, Link.move
+
+    async def traced_run(self: Link) -> None:
+        path = self.channel.path
+        if path.way is Way.RELAYED and self.channel.initiator:
+            scene.trace.add("relayed", _host(), name_of(self.channel.peer), path.address[0])
+            scene.count("relayed links")
+        await run(self)
+
+    async def traced_move(self: Link, channel: SecureChannel) -> None:
+        await move(self, channel)
+        if self.channel is channel and channel.initiator:
+            scene.trace.add("direct", _host(), name_of(channel.peer), channel.path.way.value)
+            scene.count("links gone direct")
+
+    return [(Link, "run", traced_run), (Link, "move", traced_move)]
 
 
 def _host() -> str:

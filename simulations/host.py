@@ -237,7 +237,8 @@ class Host(Machine):
         try:
             with self._scope:
                 home = Home.open(self.home, create=True)
-                listen = f"{self.name}:{PORT}"
+                # A machine that may move must listen on whichever address it gets.
+                listen = f"[::]:{PORT}" if self.setting.scenario.site else f"{self.name}:{PORT}"
                 options = JoinOptions(
                     listen=listen,
                     slots=self.setting.scenario.slots,

@@ -45,6 +45,16 @@ class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reorder: float = 0.0
 
 
+class Site(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A private network, and the numbers of the hosts that start behind its NAT.
+
+    A simultaneous open gets through the router only if it `keeps_ports`.
+    """
+
+    hosts: tuple[int, ...] = ()
+    keeps_ports: bool = True
+
+
 class Disk(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings of all disks. The probabilities apply to each fsync or step of the journal."""
 
@@ -73,6 +83,10 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `small_batches` sends one log entry per message, and takes snapshots early and sends them in
       small chunks. Large messages could hide bugs that depend on the order of delivery.
     - `steady` means that no fault in this scenario may cause a job to change its leader.
+    - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
+      Both need `dht`, because the directory knows nothing of tunnels.
+    - `expects` names counters of the report that must not stay zero. A world in which its faults
+      never struck would otherwise pass without having tested anything.
     """
 
     name: str
@@ -86,10 +100,17 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     small_batches: bool = False
     in_swarm: bool = True
     steady: bool = False
+    expects: tuple[str, ...] = ()
+    without_udp: tuple[int, ...] = ()
+    site: tuple[Site, ...] = ()
     link: Link = Link()
     disk: Disk = Disk()
     job: tuple[Job, ...] = (Job(),)
     fault: tuple[Fault, ...] = ()
+
+    def __post_init__(self) -> None:
+        if (self.site or self.without_udp) and not self.dht:
+            raise ValueError(f"the scenario {self.name} has NATs or blocks UDP: add `dht = true`")
 
 
 def names(swarm: bool = False) -> list[str]:

@@ -62,6 +62,11 @@ class Setting:
         self.trace = Trace(show)
         link = {name: getattr(of.link, name) for name in scenario.Link.__struct_fields__}
         self.network = MemoryNetwork(random.Random(f"network {seed}"), **link)
+        for number, site in enumerate(of.site):
+            hosts = [f"h{host}" for host in site.hosts]
+            self.network.add_site(f"site{number}", hosts, keeps_ports=site.keeps_ports)
+        for host in of.without_udp:
+            self.network.host(f"h{host}").has_udp = False
         self.directory = Directory(self.network)
         self.violations: list[str] = []
         self.counters: dict[str, float] = {}

@@ -136,6 +136,9 @@ class World(Scene):
             if host.up:
                 await host.stop()
         self.checks.leaks()
+        for name in self.scenario.expects:
+            if not self.counters.get(name):
+                self.violation(f"the scenario expects {name}, but there were none")
 
     def _all_final(self) -> bool:
         return len(self.jobs) == len(self.scenario.job) and all(

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 
+import msgspec
 import pytest
 from typer.testing import CliRunner
 
@@ -17,7 +18,7 @@ from tests import PATIENCE_S
 
 LONG_ONES = [
     pytest.param(*world, marks=pytest.mark.long)
-    for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4))
+    for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4), ("nats", 3))
 ]
 """The (scenario, seed) pairs whose worlds take several seconds."""
 
@@ -57,6 +58,17 @@ QUICK = ("pair", "strict")
 def test_scenario_runs_clean(name: str) -> None:
     report = world.run(scenario.load(name), 1)
     assert report.violations == []
+
+
+def test_world_in_which_an_expected_event_never_happens_is_a_violation() -> None:
+    of = scenario.Scenario("flat", "", peers=2, job=(), expects=("relayed links",))
+    (violation,) = world.run(of, 1).violations
+    assert "expects relayed links" in violation
+
+
+def test_scenario_with_nats_needs_the_real_dht() -> None:
+    with pytest.raises(msgspec.ValidationError, match="dht = true"):
+        msgspec.convert({"name": "homes", "about": "", "site": [{}]}, scenario.Scenario)
 
 
 def test_every_persist_and_send_point_is_one_that_a_seed_kills_at() -> None:
