@@ -371,6 +371,7 @@ class Rpc:
         body: bytes,
     ) -> tuple[Contact, Packet]:
         retries = timeouts = 0
+        had_route = False
         by_udp, by_tunnel = True, contact is not None and self.is_tunnelled(contact.id)
         waits_s = list(self.waits_s(contact))
         while waits_s:
@@ -381,9 +382,14 @@ class Rpc:
                 await self._send(self._seal(kind, id_, contact, body, address), address)
             if by_tunnel and contact is not None:
                 self.tunnel.send(contact.id, self._seal(kind, id_, contact, body, TUNNEL), timeouts)
+                had_route = had_route or self.tunnel.reaches(contact.id)
             await _answer_within(pending, waits_s[0])
             if pending.answer is None:
-                waits_s.pop(0)
+                wait_s = waits_s.pop(0)
+                # A route that has appeared during the last wait gets one transmission too. The
+                # contact would otherwise count as gone at the moment when it became reachable.
+                if not (waits_s or had_route) and contact and self.tunnel.reaches(contact.id):
+                    waits_s, had_route = [wait_s], True
                 timeouts, by_udp, by_tunnel = timeouts + 1, True, True
                 continue
             sender, packet = pending.answer

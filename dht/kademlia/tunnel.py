@@ -33,6 +33,10 @@ class Tunnelled(NamedTuple):
 class Tunnel:
     """The interface of the tunnel. This base class reaches nobody."""
 
+    def reaches(self, peer: PeerId) -> bool:
+        """Return whether there is a route to `peer`."""
+        return False
+
     def send(self, peer: PeerId, datagram: bytes, attempt: int) -> None:
         """Send a datagram if there is a route to `peer`. Attempts take different routes in turn."""
 

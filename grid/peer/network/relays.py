@@ -90,7 +90,9 @@ class Relays:
             await trio.sleep(CHECK_S)
             if self._far_relays >= RELAYS:
                 continue
-            contacts, now_s = self._node.contacts(), trio.current_time()
+            # A member that answers by UDP is far more likely to accept a connection.
+            contacts = sorted(self._node.contacts(), key=lambda c: self._node.is_tunnelled(c.id))
+            now_s = trio.current_time()
             self._probed_s = {
                 peer: at_s for peer, at_s in self._probed_s.items() if now_s < at_s + PROBE_AGAIN_S
             }

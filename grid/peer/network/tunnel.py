@@ -30,6 +30,9 @@ class MeshTunnel(Tunnel):
         self._mesh = mesh
         self._waiting: set[PeerId] = set()
 
+    def reaches(self, peer: PeerId) -> bool:
+        return bool(self._mesh.paths.datagrams.carriers(peer))
+
     def send(self, peer: PeerId, datagram: bytes, attempt: int) -> None:
         self._mesh.paths.datagrams.send(peer, datagram, attempt)
 
@@ -42,7 +45,7 @@ class MeshTunnel(Tunnel):
     async def _dial_unless_routed(self, peer: PeerId, address: Address) -> None:
         await trio.sleep(ROUTE_S)
         self._waiting.remove(peer)
-        if not self._mesh.paths.relays_to(peer):
+        if not self.reaches(peer):
             self._mesh.connect_soon(peer, [address])
 
     async def greet(self, address: Address) -> bytes | None:

@@ -43,12 +43,14 @@ class Datagrams:
         self._relays = relays
         self._forwarded = Buckets(*FORWARDED)
 
+    def carriers(self, peer: PeerId) -> list[PeerId]:
+        """Return the members whose links can carry a datagram to `peer`, best first."""
+        return [peer] * (peer in self._routes.links) + self._routes.relays_to(peer)
+
     def send(self, peer: PeerId, data: bytes, attempt: int) -> None:
         """Send a datagram to `peer`, if there is a route. Attempts take the routes in turn."""
-        links = self._routes.links
-        carriers = [peer] * (peer in links) + self._routes.relays_to(peer)
-        if carriers:
-            _post(links[carriers[attempt % len(carriers)]], Datagram(peer, data))
+        if carriers := self.carriers(peer):
+            _post(self._routes.links[carriers[attempt % len(carriers)]], Datagram(peer, data))
 
     def hear(self, link: Link, note: Datagram | RelayedDatagram) -> None:
         """Handle a datagram that has arrived on `link`."""

@@ -8,6 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from dht.kademlia.rpc import WAITS_S
 from grid.peer.network.relays import RELAYS
 from grid.transport import mesh
 from grid.transport.channel import Way
@@ -114,6 +115,22 @@ async def test_laptop_that_changes_its_network_works_again_within_10_s(
                     await answers(laptop, other, 10)
                     await answers(other, laptop, 10)
                 await until(lambda: all_see_each_other(vm, laptop, pc))
+
+
+async def test_request_of_the_dht_uses_a_route_that_appears_during_its_last_wait(
+    autojump_clock: MockClock,
+) -> None:
+    async with internet(latency_s=0.001) as net:
+        vm = await net.daemon("vm")
+        a, b = [await net.daemon(net.home(name)) for name in "ab"]
+        await b.keep(vm)
+
+        async def connect_late() -> None:
+            await trio.sleep(sum(WAITS_S[:-1]))
+            await a.keep(vm)
+
+        net.nursery.start_soon(connect_late)
+        assert await a.node.add(b.at, b.membership.identity.public) is not None
 
 
 async def test_lost_relay_is_replaced(autojump_clock: MockClock) -> None:
