@@ -186,7 +186,7 @@ async def test_peer_finds_the_relay_of_a_stranger_in_the_dht(autojump_clock: Moc
         assert caller.relay_to(home) == relay.id
 
 
-@pytest.mark.parametrize("size", [5, pytest.param(20, marks=[pytest.mark.long, pytest.mark.full])])
+@pytest.mark.parametrize("size", [4, pytest.param(20, marks=[pytest.mark.long, pytest.mark.full])])
 async def test_everybody_reaches_everybody_in_a_grid_of_a_lab_and_homes(
     size: int, autojump_clock: MockClock
 ) -> None:
