@@ -13,7 +13,9 @@ a laptop that changes its network reconnects without waiting for timeouts.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -31,7 +33,9 @@ RELAYS: Final = 2
 """The number of relays. With two, the loss of one needs no search for another."""
 CHECK_S: Final = 1.0
 PROBES_MAX: Final = 8
-"""The number of far members that are tested at once for whether they can be dialled."""
+"""The number of far members whose test for whether they can be dialled starts in one check. Most
+tests end in a timeout, so a check doesn't wait for those of the one before.
+"""
 PROBE_AGAIN_S: Final = 300.0
 
 
@@ -86,24 +90,26 @@ class Relays:
         In a lab of twenty workstations and one cloud VM, a workstation has no other reason to
         connect to the VM. All peers try the lowest ids first, and so tend to share their relays.
         """
-        while True:
-            await trio.sleep(CHECK_S)
-            if self._far_relays >= RELAYS:
-                continue
-            # A member that answers by UDP is far more likely to accept a connection.
-            contacts = sorted(self._node.contacts(), key=lambda c: self._node.is_tunnelled(c.id))
-            now_s = trio.current_time()
-            self._probed_s = {
-                peer: at_s for peer, at_s in self._probed_s.items() if now_s < at_s + PROBE_AGAIN_S
-            }
-            async with trio.open_nursery() as nursery:
-                for contact in contacts:
-                    if contact.id in self._probed_s or self._mesh.path(contact.id) is not None:
-                        continue
-                    if len(nursery.child_tasks) < PROBES_MAX:
-                        self._probed_s[contact.id] = now_s
-                        if not self._network.is_near(contact.address[0]):
-                            nursery.start_soon(self._probe, contact)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(CHECK_S)
+                if self._far_relays < RELAYS:
+                    for contact in islice(self._next_to_test(), PROBES_MAX):
+                        nursery.start_soon(self._probe, contact)
+
+    def _next_to_test(self) -> Iterator[Contact]:
+        """Yield the far contacts that are due for a test, and note each as tested. Those that
+        answer by UDP come first, because they are much more likely to accept a connection.
+        """
+        now_s = trio.current_time()
+        self._probed_s = {
+            peer: at_s for peer, at_s in self._probed_s.items() if now_s < at_s + PROBE_AGAIN_S
+        }
+        for contact in sorted(self._node.contacts(), key=lambda c: self._node.is_tunnelled(c.id)):
+            if contact.id not in self._probed_s and self._mesh.path(contact.id) is None:
+                self._probed_s[contact.id] = now_s
+                if not self._network.is_near(contact.address[0]):
+                    yield contact
 
     async def _probe(self, contact: Contact) -> None:
         hello = await self._mesh.knock(contact.address)

@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from dht.kademlia.rpc import WAITS_S
-from grid.peer.network.relays import RELAYS
+from grid.peer.network.relays import PROBES_MAX, RELAYS
 from grid.transport import mesh
 from grid.transport.channel import Way
 from grid.transport.errors import PeerUnreachable
@@ -201,7 +201,7 @@ async def test_everybody_reaches_everybody_in_a_grid_of_a_lab_and_homes(
             daemons.append(await net.daemon(name, net.rng.choice(vms)))
             await trio.sleep(0.1)
         await until(lambda: all_see_each_other(*daemons), 10)
-        await trio.sleep(5)
+        await trio.sleep(len(daemons) / PROBES_MAX + 2)
 
         def total(counter: str) -> int:
             return sum(daemon.mesh.counters[counter] for daemon in daemons)
