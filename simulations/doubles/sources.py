@@ -26,6 +26,7 @@ import trio._path as trio_path
 from grid.api.folders import changes
 from grid.platform.host import BOOT_CLOCK
 from grid.scheduler.output import output_files, output_search
+from simulations.doubles import timers
 from simulations.doubles.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
@@ -128,6 +129,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         (trio_run, "_r", random.Random(f"scheduler {seed}")),
         # trio advances a clock automatically only if it is an instance of `MockClock`.
         (trio._core, "MockClock", WorldClock),
+        *timers.SHORTCUTS,
         *([(trio_run.Runner, "reschedule", _reschedule)] if freezes else []),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]

@@ -19,6 +19,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.network import Address, local_address
+from simulations.doubles.timers import Alarm
 
 STREAM_BUFFER_BYTES = 256 << 10
 """The most bytes in transit in one direction of a stream. Beyond that, the sender waits."""
@@ -66,9 +67,10 @@ class Pipe:
         self.dead = False  # the receiving end was shut: nothing is read any more
         self.severed = False
         self.changed = trio.Event()
-        self.reader: trio.CancelScope | None = None  # the receiver's sleep until the next arrival
+        self.reader = Alarm()  # the receiver's sleep until the next arrival
 
     def wake(self) -> None:
+        self.reader.wake()
         self.changed.set()
         self.changed = trio.Event()
 
@@ -161,8 +163,7 @@ class MemoryStream(HalfCloseableStream):
             self._out.chunks.append((at_s, data))
             self._out.waiting_bytes += len(data)
             # Move the receiver's deadline, so that it doesn't wake before the data arrives.
-            if self._out.reader is not None:
-                self._out.reader.deadline = min(self._out.reader.deadline, at_s)
+            self._out.reader.advance(at_s)
 
     async def _wait(self, pipe: Pipe, at_s: float | None) -> None:
         with trio.move_on_at(float("inf") if at_s is None else max(at_s, trio.current_time())):
@@ -226,11 +227,7 @@ class MemoryStream(HalfCloseableStream):
                 for event in (pipe.world.changed, pipe.changed):
                     nursery.start_soon(_first_of, event, nursery.cancel_scope)
             return
-        with trio.CancelScope(
-            deadline=max(pipe.next_event_s(), trio.current_time())
-        ) as pipe.reader:
-            await pipe.changed.wait()
-        pipe.reader = None
+        await pipe.reader.sleep_until(pipe.next_event_s())
 
     async def send_eof(self) -> None:
         await trio.lowlevel.checkpoint()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from functools import cache
 
 import msgspec
 import pytest
@@ -12,15 +13,22 @@ from typer.testing import CliRunner
 
 from simulations import scenario, world
 from simulations.cli import app
+from simulations.doubles import timers
 from simulations.faults import POINTS
 from simulations.programs import PROGRAMS, serial
 from tests import PATIENCE_S
 
 LONG_ONES = [
-    pytest.param(*world, marks=pytest.mark.long)
-    for world in (("leaders", 1), ("partitions", 2), ("suspend", 3), ("dht", 4), ("nats", 3))
+    pytest.param(name, marks=pytest.mark.long)
+    for name in ("leaders", "partitions", "suspend", "dht", "nats")
 ]
-"""The (scenario, seed) pairs whose worlds take several seconds."""
+"""The scenarios that are replayed although their worlds take several seconds."""
+
+
+@cache
+def _first_world(name: str) -> world.Report:
+    """Run seed 1 of a scenario in this process, once for all the tests that need it."""
+    return world.run(scenario.load(name), 1)
 
 
 def _hash(name: str, seed: int, hash_seed: int) -> str:
@@ -34,14 +42,20 @@ def _hash(name: str, seed: int, hash_seed: int) -> str:
     return done.stdout.strip()
 
 
-@pytest.mark.parametrize(("name", "seed"), [("pair", 1), *LONG_ONES])
-def test_one_seed_replays_one_run_whatever_the_hash_seed(name: str, seed: int) -> None:
-    assert _hash(name, seed, 1) == _hash(name, seed, 2)
+@pytest.mark.parametrize("name", ["pair", *LONG_ONES])
+def test_one_seed_replays_one_run_whatever_the_hash_seed(name: str) -> None:
+    other_hash_seed = 2 if os.environ.get("PYTHONHASHSEED") == "1" else 1
+    assert _hash(name, 1, other_hash_seed) == _first_world(name).trace_hash
+
+
+def test_shortcuts_through_trio_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_shortcuts = _first_world("pair")
+    monkeypatch.setattr(timers, "SHORTCUTS", [])
+    assert world.run(scenario.load("pair"), 1).trace_hash == with_shortcuts.trace_hash
 
 
 def test_another_seed_is_another_run() -> None:
-    of = scenario.load("pair")
-    assert world.run(of, 1).trace_hash != world.run(of, 2).trace_hash
+    assert _first_world("pair").trace_hash != world.run(scenario.load("pair"), 2).trace_hash
 
 
 QUICK = ("pair", "strict")
@@ -56,8 +70,7 @@ QUICK = ("pair", "strict")
     ],
 )
 def test_scenario_runs_clean(name: str) -> None:
-    report = world.run(scenario.load(name), 1)
-    assert report.violations == []
+    assert _first_world(name).violations == []
 
 
 def test_world_in_which_an_expected_event_never_happens_is_a_violation() -> None:
