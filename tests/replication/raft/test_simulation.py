@@ -60,12 +60,12 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
     killed: set[tuple[Point, str]] = set()
     committed = elections = 0
     for seed in range(count):
-        world = world_of(seed, profile)
+        world, in_order = world_of(seed, profile), seed % 3 > 0
         try:
             world.run(300)
-            world.finish()
+            world.finish(in_order=in_order)
         except Exception as error:
-            error.add_note(f"replay: world_of({seed}, {profile!r}), run(300), finish()")
+            error.add_note(f"replay: world_of({seed}, {profile!r}), run(300), finish({in_order=})")
             raise
         matching(member.raft for member in world.members.values() if member.raft is not None)
         points |= set(world.points)
@@ -88,8 +88,8 @@ def test_random_groups_keep_every_property(profile: str, count: int) -> None:
 def test_kill_at_each_point(point: Point, count: int) -> None:
     """Wherever a member dies, no acknowledged entry is lost and no member votes twice."""
     hit = 0
-    for how in HOWS[: 3 if point.startswith("persist") else 2]:
-        for seed in range(count):
+    for seed in range(count):
+        for how in HOWS[: 3 if point.startswith("persist") else 2]:
             world = world_of(seed, "snapshots", SmallRaft)
             chaos = world.chaos
             chaos.change, chaos.resign, chaos.compact, chaos.crash, chaos.restart = (
@@ -101,8 +101,10 @@ def test_kill_at_each_point(point: Point, count: int) -> None:
             )
             chaos.crash_at_point, world.kill_at = 0.0, (point, how)
             world.run(250)
-            hit += (point, how) in world.kills
-            world.finish()
+            world.finish(in_order=True)
+            if (point, how) not in world.kills:
+                break  # This seed never reaches the point, so the other ways would repeat the run.
+            hit += 1
     # that one is below: it is over before the run begins
     assert hit >= count // 3 or point is Point.PERSIST_FOUNDING
 

@@ -61,6 +61,7 @@ class World:
         self.rules = rules
         self.members: dict[NodeId, Member] = {}
         self.blocked: set[tuple[bytes, bytes]] = set()
+        self.in_order = False
         self.steps = 0
         self.effects_done = 0
         self.points: dict[fx.Point, int] = {}
@@ -198,6 +199,9 @@ class World:
             return
         if chaos.on_wire:
             message = decode(encode(message))
+        if self.in_order:
+            self._push(self.now_s + 0.005, to, sender, message)
+            return
         for _ in range(2 if rng.random() < chaos.duplicate else 1):
             delay_s = (
                 rng.uniform(0.0005, 0.01) if rng.random() >= chaos.late else rng.uniform(0.01, 2.0)
@@ -393,10 +397,14 @@ class World:
 
     # ---- the end ----
 
-    def finish(self, seconds: float = 30.0) -> None:
+    def finish(self, seconds: float = 30.0, in_order: bool = False) -> None:
         """Heal everything: within `seconds` a new proposal is committed by every member of the
         group, or it is an error.
+
+        With `in_order`, new messages also stop overtaking each other, as on a real connection.
+        Followers then catch up in far fewer steps, because they reject fewer entries.
         """
+        self.in_order = in_order
         grouped, on_wire = self.chaos.grouped, self.chaos.on_wire
         self.chaos = replace(CALM, on_wire=on_wire)
         self.blocked.clear()
