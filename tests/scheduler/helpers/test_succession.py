@@ -294,7 +294,9 @@ class World:
 
     async def steal(self, helper: Helper) -> None:
         while True:
-            await trio.sleep(self.rng.choice([0.01, 0.05]))
+            # Asking at full pace while the last messages arrive would be most of the test's work.
+            done = self.lead is not None and self.lead.complete
+            await trio.sleep(1.0 if done else self.rng.choice([0.01, 0.05]))
             if helper.place.runner.remaining_s() > limits.STEAL_LOW_WATER_S:
                 continue
             question = helper.remote.ask(2)
