@@ -74,8 +74,12 @@ class Program:
         folder: Path,
         stdin: str = "",
         log: Path | None = None,
+        template: socket.socket | None = None,
     ) -> None:
-        """Start the command. If `log` is given, the command's stderr is appended to that file."""
+        """Start the command. If `log` is given, the command's stderr is appended to that file.
+
+        A `template` from `start_template` forks the command in place of the usual template.
+        """
         self.command = command
         self.returncode: int | None = None
         self._files = {name: anonymous_file(name) for name in ("stdin", "stdout", "stderr")}
@@ -87,7 +91,7 @@ class Program:
         self._told, told = os.pipe()
         request = {"command": command, "environment": environment, "folder": str(folder)}
         socket.send_fds(
-            _template(environment["PYTHONPATH"]),
+            template or _template(environment["PYTHONPATH"]),
             [json.dumps(request).encode()],
             [*self._files.values(), told],
         )
@@ -168,16 +172,25 @@ def _template(path: str) -> socket.socket:
 
     The template starts on first use, and ends when the test process exits.
     """
+    return start_template(shell(path))
+
+
+def start_template(environment: Mapping[str, str], prefix: Sequence[str] = ()) -> socket.socket:
+    """Start a template process behind the command `prefix`, and return a socket to it.
+
+    The template ends when the socket is closed or the test process exits.
+    """
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         process = subprocess.Popen(
             [
+                *prefix,
                 sys.executable,
                 "-P",
                 "-c",
                 f"from tests.program import serve; serve({theirs.fileno()})",
             ],
-            env=shell(path),
+            env=environment,
             pass_fds=[theirs.fileno()],
             start_new_session=True,
         )

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 from pathlib import Path
 
@@ -16,7 +15,7 @@ import pytest
 
 from grid.worker.sandbox.probe import probe
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import PROGRAM, Peer, runs, until
+from tests.e2e.grids import PROGRAM, Command, Peer, runs, until
 
 pytestmark = pytest.mark.real
 
@@ -202,16 +201,12 @@ def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[ob
     """
     folder.mkdir()
     (folder / "job.py").write_text(f"import grid{text}")
-    done = subprocess.run(
-        [*command, "job.py"],
-        cwd=folder,
-        env=peer.environment(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    process = Command([*command, "job.py"], peer.environment(), folder)
+    try:
+        done = process.finish()
+    finally:
+        process.kill()
+    assert done.status == 0, done.err
     found: dict[bytes, tuple[int, float, object]] = {}
     for root, folders, names in os.walk(os.fsencode(folder)):
         for name in (*folders, *names):
@@ -224,7 +219,7 @@ def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[ob
             state = os.lstat(path)
             was_set = state.st_mtime if state.st_mtime >= 2e9 else 0
             found[os.path.relpath(path, os.fsencode(folder))] = state.st_mode, was_set, holds
-    return done.stdout, found
+    return done.out, found
 
 
 @pytest.mark.parametrize(

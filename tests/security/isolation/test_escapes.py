@@ -7,8 +7,10 @@ an ordinary user.
 from __future__ import annotations
 
 import contextlib
+import functools
 import mmap
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -21,7 +23,7 @@ from grid.platform.resources import own_bytes
 from grid.storage import trees
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Command, Done, Grid, Peer, runs, until
-from tests.program import PROGRAM
+from tests.program import PROGRAM, start_template
 from tests.security.isolation import hostile_job
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -98,12 +100,19 @@ class Victim(Peer):
     def _command(
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:
-        # A command starts faster if it doesn't have to switch to another user.
-        if log is None and self._user == os.getuid():
-            return super()._command(command, stdin, log, **environment)
-        return super()._command(
-            [*([] if log else self.as_user), *command], stdin, log, **self._variables | environment
-        )
+        if log is not None:  # This is the peer, whose wrapper switches to the user.
+            return super()._command(command, stdin, log, **self._variables | environment)
+        if self._user == os.getuid():
+            return super()._command(command, stdin, **environment)
+        variables = self.environment(**self._variables | environment)
+        process = Command(command, variables, self.folder, stdin, template=self._template)
+        self._grid.processes.append(process)
+        return process
+
+    @functools.cached_property
+    def _template(self) -> socket.socket:
+        """A template process that runs as the user, so that the user's commands start quickly."""
+        return start_template(self.environment(**self._variables), self.as_user)
 
     def attack(self, *words: str) -> Done:
         assert self.process is not None
