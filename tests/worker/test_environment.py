@@ -25,12 +25,13 @@ from tests.worker.conftest import Tasks, poll
 pytestmark = pytest.mark.real
 
 
-def make_wheel(folder: Path, name: str, source: str) -> str:
-    """Write the wheel of a one-module package; return its line in a lock."""
+def make_wheel(folder: Path, name: str, source: str, *others: str) -> str:
+    """Write the wheel of one module and the empty files `others`; return its line in a lock."""
     path = folder / f"{name}-1.0-py3-none-any.whl"
     info = f"{name}-1.0.dist-info"
     files = {
         f"{name}.py": source,
+        **dict.fromkeys(others, ""),
         f"{info}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0\n",
         f"{info}/WHEEL": "Wheel-Version: 1.0\nGenerator: test\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
     }
@@ -99,6 +100,13 @@ async def test_read_only(lock: str, cache: Path) -> None:
 async def test_packages_are_compiled_where_nobody_can_do_it_later(lock: str, cache: Path) -> None:
     environment = await ensure(lock, python_minor(), cache)
     assert list(Path(environment.sites[0], "__pycache__").glob("tinypackage.*.pyc"))
+
+
+async def test_only_the_tests_of_a_package_stay_uncompiled(tmp_path: Path) -> None:
+    lock = make_wheel(tmp_path, "tiny", "", "more/testing/used.py", "more/tests/unused.py")
+    environment = await ensure(lock, python_minor(), tmp_path / "site-packages/a/tests/cache")
+    compiled = Path(environment.sites[0], "more").rglob("*.pyc")
+    assert [path.name.partition(".")[0] for path in compiled] == ["used"]
 
 
 async def test_two_at_once_build_one_after_the_other(lock: str, cache: Path) -> None:

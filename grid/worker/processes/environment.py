@@ -36,7 +36,7 @@ from dht.supervision import Nursery
 from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
-from grid.worker.processes.tools import run_uv
+from grid.worker.processes.tools import compile_command, run, run_uv, uv_variables
 
 if TYPE_CHECKING:
     from grid.worker.processes.installer import Installer
@@ -338,11 +338,12 @@ async def _build(
                 await installer.install(lock_text, venv)
             elif lock_text.strip():
                 # The lock lists every package, so uv resolves no dependencies and checks every
-                # hash. Compile the bytecode now, because the environment will be read-only and
-                # can't cache it later.
-                await run_uv(
-                    work, *install, "--require-hashes", "--compile-bytecode", "-r", str(lock)
-                )
+                # hash.
+                await run_uv(work, *install, "--require-hashes", "-r", str(lock))
+                # Compile now, because the environment will be read-only and can't cache bytecode
+                # later. Errors are ignored, since some files are not meant to be compiled.
+                with contextlib.suppress(EnvironmentFailed):
+                    await run(compile_command(interpreter, venv), work, uv_variables())
         if scope.cancelled_caught:
             raise EnvironmentFailed(
                 f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"

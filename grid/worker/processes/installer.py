@@ -92,11 +92,7 @@ class Installer:
         # Compile now, because the environment will be read-only and can't cache bytecode later.
         # Errors are ignored, since packages contain files that are not meant to be compiled.
         with suppress(EnvironmentFailed):
-            await self._in_sandbox(
-                [python, "-I", "-S", "-m", "compileall", "-qq", "-j0", str(venv / "lib")],
-                venv,
-                python,
-            )
+            await self._in_sandbox(tools.compile_command(python, venv), venv, python)
         if await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "

@@ -27,6 +27,10 @@ MESSAGE_LINES_MAX: Final = 6
 """The maximum number of lines of uv's error message that are shown to the job's author."""
 OUTPUT_BYTES_KEPT: Final = 64 << 10
 CANT_BUILD: Final = "the job's environment can't be built: "
+NOT_COMPILED: Final = r"/site-packages/(?!.*/site-packages/).+/tests/"
+"""The pattern of files that get no bytecode: the packages' own tests, which jobs rarely import.
+They are about half of the source of NumPy, SciPy and pandas.
+"""
 
 
 class EnvironmentFailed(PeerError):
@@ -60,6 +64,11 @@ def uv_variables(downloads: bool = False) -> dict[str, str]:
         "UV_NO_PROGRESS": "1",
         "NO_COLOR": "1",
     }
+
+
+def compile_command(python: str, venv: Path) -> list[str]:
+    """Return the command that compiles the packages in `venv` without running any of their code."""
+    return [python, "-I", "-S", "-m", "compileall", "-qqj0", "-x", NOT_COMPILED, str(venv / "lib")]
 
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
