@@ -19,6 +19,14 @@ from tests.e2e.call_model import CALLBACKS, COLLECTORS, WAYS, Burst, Map
 pytestmark = pytest.mark.real
 
 MANY = 100_000
+SEVERAL = 10_000
+"""A number of calls that fills several segments and batches of results. Each of eight threads still
+waits for more than `ordered_wait.WINDOW_MAX` futures.
+"""
+ROUND_TRIPS = 5_000
+"""The number of calls under `max_workers`, where each call costs a round trip. It exceeds the
+recursion limit, and the 4,096 ranges that a batch of results can hold.
+"""
 MODEL = Path(call_model.__file__).read_text()
 SERVER = """
 for line in sys.stdin:
@@ -114,36 +122,39 @@ def test_many_more_programs(script, program, in_task):
     script.compare(program, in_task)
 
 
+def sizes(name, program, count=SEVERAL):
+    """Return the cases of a program: one with `count` calls for CI, and one at full size."""
+    return [
+        pytest.param(program(count), id=f"{name}-{count}"),
+        pytest.param(program(MANY), id=f"{name}-{MANY}", marks=pytest.mark.full),
+    ]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize(
     "program",
     [
-        pytest.param([[Burst("executor", MANY)]], id="executor"),
-        pytest.param([[Burst("limited", MANY)]], id="max_workers"),
-        pytest.param([[Burst("executor", MANY // 8, "wait")]] * 8, id="eight threads"),
-        pytest.param(
-            [[Burst("submit", MANY, "as_completed", "submits")]],
-            id="callbacks",
-            marks=pytest.mark.full,
+        pytest.param([[Burst("executor", MANY)]], id=f"executor-{MANY}"),
+        pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id=f"maps-{MANY}"),
+        *sizes("max_workers", lambda n: [[Burst("limited", n)]], ROUND_TRIPS),
+        *sizes("eight threads", lambda n: [[Burst("executor", n // 8, "wait")]] * 8),
+        *sizes("callbacks", lambda n: [[Burst("submit", n, "as_completed", "submits")]]),
+        *sizes(
+            "cancellation", lambda n: [[Burst("executor", n, "wait", "records", cancel_every=10)]]
         ),
-        pytest.param(
-            [[Burst("executor", MANY, "wait", "records", cancel_every=10)]],
-            id="cancellation",
-            marks=pytest.mark.full,
-        ),
-        pytest.param([[Burst("executor", MANY, "asyncio")]], id="asyncio", marks=pytest.mark.full),
-        pytest.param([[Burst("executor", MANY, fail_every=50)]], id="failures"),
-        pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id="maps"),
+        *sizes("asyncio", lambda n: [[Burst("executor", n, "asyncio")]]),
+        *sizes("failures", lambda n: [[Burst("executor", n, fail_every=50)]]),
     ],
 )
-def test_a_hundred_thousand_calls(script, program):
+def test_many_calls(script, program):
     script.compare(program)
 
 
 @pytest.mark.long
-def test_a_hundred_thousand_calls_of_a_submitted_script(one):
+@pytest.mark.parametrize("count", [4 * SEVERAL, pytest.param(MANY, marks=pytest.mark.full)])
+def test_many_calls_of_a_submitted_script(one, count):
     program = [
-        [Burst("executor", MANY // 4, collector)]
+        [Burst("executor", count // 4, collector)]
         for collector in ("result", "wait", "as_completed", "asyncio")
     ]
     done = one.job(f"{MODEL}\ncompare({program!r})\nprint('same')")
