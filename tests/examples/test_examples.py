@@ -7,15 +7,16 @@ and a grid of two peers.
 from __future__ import annotations
 
 import shutil
-import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from cli.commands.run import python_for
 from tests.e2e.grids import Grid, Peer
 from tests.examples.harness import share_environments
-from tests.program import PROGRAM, ROOT
+from tests.program import PROGRAM, ROOT, Program
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -31,7 +32,6 @@ EXAMPLES = (
 )
 PLAIN = "import builtins\nmap = builtins.map\n"
 """The source of a substitute `grid` module, for the run in plain Python."""
-PYTHON = "import sys\nprint(sys.executable)\n"
 RUN_S = 600.0
 """The timeout for a run. It is long because the first run that needs scikit-learn installs 100
 MB.
@@ -53,33 +53,22 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 def test_example_means_the_same_everywhere(peer: Peer, tmp_path: Path, example: str) -> None:
     script = f"{example}.py"
 
-    def run(name: str, *command: str, **environment: str) -> tuple[str, dict[str, bytes]]:
+    def run(name: str, *command: str) -> tuple[str, dict[str, bytes]]:
         folder = tmp_path / name
         shutil.copytree(ROOT / "examples", folder, ignore=shutil.ignore_patterns("__pycache__"))
-        prepare(folder)
-        done = subprocess.run(
-            command,
-            cwd=folder,
-            env=peer.environment(**environment),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=RUN_S,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        return done.stdout, left(folder)
-
-    def prepare(folder: Path) -> None:
-        header = (folder / script).read_text().partition('"""')[0]
-        (folder / "which.py").write_text(header + PYTHON)
+        with closing(Program(command, peer.environment(), folder)) as program:
+            try:
+                assert program.wait(RUN_S) == 0, program.read("stderr")
+            finally:
+                program.kill()
+            return program.read("stdout"), left(folder)
 
     shim = tmp_path / "shim"
     shim.mkdir()
     (shim / "grid.py").write_text(PLAIN)
-    # the interpreter with the example's packages
-    python = run("which", *PROGRAM, "run", "which.py")[0].strip()
-    plain = run("plain", python, script, PYTHONPATH=str(shim))
+    python = python_for(ROOT / "examples" / script, [])  # It has the example's packages.
+    # `Program` would start another template process if it were given this PYTHONPATH itself.
+    plain = run("plain", "env", f"PYTHONPATH={shim}", python, script)
     assert plain[0]
     assert run("python", *PROGRAM, "run", script) == plain
     assert run("submit", *PROGRAM, "submit", script) == plain
