@@ -12,6 +12,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+import trio
 from packaging.requirements import Requirement
 
 from grid.packing.lock import resolve
@@ -116,7 +117,9 @@ async def test_code_of_packages_runs_only_in_the_sandbox(index: Index) -> None:
     assert (site / "hook.py").stat().st_nlink == 1
     assert not index.mark.exists()
     assert not (index.root / "cache/poison").exists()
-    await ensure(wheel, python_minor(), index.root / "trusted")
+    # As a control, the hook does leave its mark once a Python starts outside the sandbox.
+    trusted = await ensure(wheel, python_minor(), index.root / "trusted")
+    await trio.run_process([trusted.python, "-c", ""])
     assert index.mark.exists()
 
 
