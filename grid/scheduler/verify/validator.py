@@ -243,15 +243,15 @@ class Validator:
         decisions, doubtful = self._advance(stage, tasks, now), []
         escrows, liars = self._escrows[stage], self.trust.quarantined
         more = now.queued and self._open_count < BALLOTS_MAX
+        full_lag = min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able)) if more and now.able else 0
         for peer, escrow in escrows.items():
-            lag = (
-                min(LAG_RESULTS, BALLOTS_MAX // 2 // len(now.able))
-                if more and peer in now.able
-                else 0
-            )
-            trusted = self._trusts(peer, stage)
-            for ballot in escrow.release(lag, now.now_s, self._disputes[peer] > 0):
+            lag = full_lag if peer in now.able else 0
+            released = escrow.release(lag, now.now_s, self._disputes.get(peer, 0) > 0)
+            trusted = None
+            for ballot in released:
                 assert ballot.ruling is not None
+                if trusted is None:  # Most escrows release nothing, so this is looked up late.
+                    trusted = self._trusts(peer, stage)
                 if (trusted or ballot.ruling.basis is Basis.AGREED) and not any(
                     vote.peer in liars for vote in ballot.votes
                 ):
