@@ -104,10 +104,10 @@ def releases_early() -> AbstractContextManager[None]:
 
     def early(self: Any, proposed: Any, patient: bool = False) -> int:
         number = propose(self, proposed, patient)
-        held = self._hooks._held.get(self.job)
+        held = self._hooks.jobs.hosted.get(self.job)
         for event in proposed:
             if isinstance(event, Output) and held is not None:
-                held.followed.output.write_at(event.fd, event.at, event.data)
+                held.output.write_at(event.fd, event.at, event.data)
         return number
 
     return _replaced(Replica, "propose", early)

@@ -5,12 +5,31 @@ The checkers must find each bug within 200 seeds of a scenario in which the bug 
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 
 from simulations import scenario, world
 from simulations.experiments.planted import BUGS, WHERE
 
 SEEDS = 200
+LIKELY_SEED = {"ignores an epoch": 2}
+"""The seed to try first for a bug, if it is not 1. Any change to the peers' messages changes the
+worlds, so the other seeds are still tried if this one misses the bug.
+"""
+
+
+class UntilViolation(world.World):
+    """A world that ends at its first violation."""
+
+    def violation(self, text: str, error: BaseException | None = None) -> None:
+        super().violation(text, error)
+        self.nursery.cancel_scope.cancel()
+
+
+@cache
+def is_clean(name: str, seed: int) -> bool:
+    return world.run(scenario.load(name), seed).ok
 
 
 @pytest.mark.long
@@ -18,11 +37,13 @@ SEEDS = 200
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     of = scenario.load(WHERE[bug])
-    for seed in range(1, SEEDS + 1):
+    for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed != LIKELY_SEED.get(bug)):
         with BUGS[bug]():
-            planted = world.run(of, seed)
+            planted = world.run(of, seed, make=UntilViolation)
+        # A patch that no longer fits the product crashes, which proves nothing about the checkers.
+        assert not any("AttributeError" in text for text in planted.violations)
         # The same seed must pass without the bug, which shows that the bug caused the failure.
-        if not planted.ok and world.run(of, seed).ok:
+        if not planted.ok and is_clean(of.name, seed):
             return
     pytest.fail(
         f"a product that {bug} ran {SEEDS} worlds of {of.name} without a violation of its own"
