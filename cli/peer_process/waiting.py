@@ -78,8 +78,9 @@ def _own_addresses(listening: Address, options: JoinOptions, network: Network) -
     hosts = [host]
     if host in UNSPECIFIED:
         hosts = [each for each in network.own_hosts() if host == "::" or ":" not in each]
-    advertised = [parse_advertised(text, port) for text in options.advertised or ()]
-    offered = [*advertised, *((each, port) for each in hosts or ["127.0.0.1"])]
+    hosts = hosts or ["127.0.0.1"]
+    advertised = [parse_advertised(text, port, hosts[0]) for text in options.advertised or ()]
+    offered = [*advertised, *((each, port) for each in hosts)]
     return useful(offered, len(advertised), network.is_bridge)
 
 

@@ -108,8 +108,9 @@ def parse_remote(text: str) -> tuple[str, int]:
     return address
 
 
-def parse_advertised(text: str, listening_port: int) -> tuple[str, int]:
-    """Return (host, port) of a value of `--advertise`. A bare host gets `listening_port`.
+def parse_advertised(text: str, listening_port: int, own_host: str = "0.0.0.0") -> tuple[str, int]:
+    """Return (host, port) of a value of `--advertise`. A bare host gets `listening_port`, and a
+    bare port or a wildcard host gets `own_host`.
 
     Raises ConfigError unless another machine could connect to such an address.
     """
@@ -117,8 +118,8 @@ def parse_advertised(text: str, listening_port: int) -> tuple[str, int]:
 
     address = parse_address_option(text, listening_port)
     if address is not None and address[0] in UNSPECIFIED:
-        problem = "names no particular host"
-    elif address is not None and address[1] == 0:
+        address = own_host, address[1]
+    if address is not None and address[1] == 0:
         problem = "has port 0, to which no machine can connect"
     elif address is not None and len(address[0]) > HOST_CHARS_MAX:
         problem = f"has a host name of more than {HOST_CHARS_MAX} characters"

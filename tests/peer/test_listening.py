@@ -100,6 +100,11 @@ def test_advertised_addresses_come_first_and_a_bare_host_gets_the_real_port() ->
     )
 
 
+@pytest.mark.parametrize("text", [":5000", "0.0.0.0:5000", "[::]:5000"])
+def test_an_advertised_port_without_a_host_gets_the_host_that_members_see(text: str) -> None:
+    assert offered(("::", 4743), text)[0] == "203.0.113.9:5000"
+
+
 def test_a_peer_that_listens_on_ipv4_offers_no_ipv6_address() -> None:
     assert offered(("0.0.0.0", 4743)) == ("10.0.0.5:4743", "203.0.113.9:4743")
 
@@ -107,9 +112,6 @@ def test_a_peer_that_listens_on_ipv4_offers_no_ipv6_address() -> None:
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("0.0.0.0:4743", "names no particular host"),
-        ("[::]", "names no particular host"),
-        (":4743", "names no particular host"),
         ("example.org:0", "has port 0"),
         ("http://example.org", "is not an address"),
         ("bücher.example", "is not an address"),
@@ -135,7 +137,7 @@ def test_advertised_addresses_are_remembered_until_they_are_cleared(home: Home) 
 
 @pytest.mark.parametrize(
     ("single", "advertised"),
-    [("a:80", ["a:80"]), ("a", ["a:4743"]), ("0.0.0.0:4743", []), ("a:0", []), (None, [])],
+    [("a:80", ["a:80"]), ("a", ["a:4743"]), (":5000", ["0.0.0.0:5000"]), ("a:0", []), (None, [])],
 )
 def test_the_single_address_of_an_earlier_release_is_read(
     home: Home, single: str | None, advertised: list[str]

@@ -82,8 +82,19 @@ class Profile:
         return self.addresses()[0]
 
     def advertised(self) -> list[Address]:
-        """Return the addresses that the user gave with `--advertise`."""
-        return [parse_advertised(text, self.listening[1]) for text in self.options.advertised or ()]
+        """Return the addresses that the user gave with `--advertise`.
+
+        A bare port is usually forwarded by a router, so it gets the host that members see.
+        """
+        host = [*self.seen_hosts(), *self._own_hosts()][0]
+        texts = self.options.advertised or ()
+        return [parse_advertised(text, self.listening[1], host) for text in texts]
+
+    def _own_hosts(self) -> list[str]:
+        host = self.listening[0]
+        if host not in UNSPECIFIED:
+            return [host]
+        return [each for each in self.hosts() if host == "::" or ":" not in each] or ["127.0.0.1"]
 
     def addresses(self) -> tuple[str, ...]:
         """Return each HOST:PORT at which other peers may reach this one, best first.
@@ -91,12 +102,7 @@ class Profile:
         An address at which members see this machine comes second. It is the only useful one on a
         cloud VM, and must not be crowded out by those of the machine's other interfaces.
         """
-        host, port = self.listening
-        own = [host]
-        if host in UNSPECIFIED:
-            own = [each for each in self.hosts() if host == "::" or ":" not in each] or [
-                "127.0.0.1"
-            ]
+        own, port = self._own_hosts(), self.listening[1]
         found = [format_address((each, port)) for each in (own[0], *self.seen_hosts(), *own[1:])]
         advertised = map(format_address, self.advertised())
         return tuple(dict.fromkeys([*advertised, *found]))[:ADDRESSES_OFFERED_MAX]
