@@ -420,7 +420,9 @@ class HostedJobs:
         other = self.replicas.get(replica.job)
         if other is not None and other is not replica and held.output.outcome is None:
             held.replica = other
-            self.restored(other)
+            # A replica that has applied nothing yet calls `restored` when it loads its snapshot.
+            if other.applied_index:
+                self.restored(other)
             return
         outcome = held.output.outcome
         files = [file.blob.id for file in outcome.files] if outcome is not None else ()
