@@ -29,6 +29,7 @@ from cli.peer_process.join_options import (
     checked_invite,
     checked_keep,
     checked_name,
+    checked_relay_rate,
     checked_shares,
     checked_size_or_zero,
 )
@@ -231,7 +232,7 @@ def join(
         listen=checked_address(listen),
         advertised=checked_advertised(advertise) if advertise else None,
         relay=relay,
-        relay_bytes_per_s=checked_size_or_zero(relay_rate),
+        relay_bytes_per_s=checked_relay_rate(relay_rate),
         slots=slots,
         cores=cores,
         processes=processes,

@@ -22,10 +22,11 @@ def offer_code(role: str, same_owner: bool, expires_s: float) -> None:
             "invite_short", role=role, same_owner=same_owner, expires_s=expires_s
         )
         for name, data, _body in stream:
+            public = data.pop("public_address", "")
             if name == "code" and console.json:
                 console.record({"event": "code", **data, "role": role})
             elif name == "code":
-                _show(data)
+                _show(data, public)
     joined = stream.result
     if console.json:
         console.record({"event": "joined", **joined})
@@ -33,7 +34,7 @@ def offer_code(role: str, same_owner: bool, expires_s: float) -> None:
         console.say(f"{clean(joined['name'])} ({short(joined['peer'])}) has joined the grid")
 
 
-def _show(offer: dict[str, Any]) -> None:
+def _show(offer: dict[str, Any], public: str) -> None:
     via = f"--via {offer['address']}"
     if is_terminal(sys.stdout):
         console.say("On the other machine, type:", "dim")
@@ -41,10 +42,14 @@ def _show(offer: dict[str, Any]) -> None:
     else:
         console.data(offer["code"])
     advice = (
-        f"From another network, add {via}, or another address that leads to this machine."
-        if offer["announced"]
-        else f"This peer is not announced on the local network, so grid join needs {via}."
+        f"From another network, add --via {public or 'PUBLIC_ADDRESS'}, if this machine can be "
+        "dialled from outside. If it can't, use an ordinary invite: grid invite here, and "
+        "grid join --wait there."
     )
+    if not offer["announced"]:
+        advice = (
+            f"This peer is not announced on the local network, so grid join needs {via}.\n{advice}"
+        )
     console.say(
         f"{advice}\nWaiting. The code admits one machine. It ends after "
         f"{format_duration(offer['expires_s'])}, after one wrong guess, or on Ctrl-C.",

@@ -29,7 +29,7 @@ def relayed(peer: Mapping[str, Any], name_chars_max: int) -> str:
 
 
 def alone_warning(why: str) -> str:
-    return f"this machine reaches no other member of its grid: {clean(why)}"
+    return f"this machine reaches no other member of its grid yet: {clean(why)}"
 
 
 def warning_lines(status: Mapping[str, Any], width: int, room: int) -> list[Line]:

@@ -11,6 +11,7 @@ from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
 from grid.peer.home import (
+    ConfigError,
     JoinOptions,
     parse_address,
     parse_advertised,
@@ -19,6 +20,8 @@ from grid.peer.home import (
 )
 from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
 
+RELAY_BYTES_PER_S_MIN = 64 << 10
+"""The lowest limit on relayed traffic. A lower one cuts the relayed machines off."""
 ADVERTISED_MAX = 4
 """The limit on advertised addresses. It leaves room for the machine's own in the list that a peer
 offers to others.
@@ -74,6 +77,26 @@ def checked_advertised(texts: list[str]) -> tuple[str, ...]:
 
 def checked_size_or_zero(text: str | None) -> int | None:
     return 0 if text == "0" else parse_size(text) if text else None
+
+
+def checked_relay_rate(text: str | None) -> int | None:
+    """Parse `--relay-rate`, such as "2M" or "2MB/s", into bytes per second. 0 is no limit."""
+    if text is None:
+        return None
+    hint = "give a size with a unit, such as --relay-rate 2M, or 0 for no limit"
+    try:
+        rate = checked_size_or_zero(text.strip().removesuffix("/s"))
+    except ConfigError:
+        rate = None
+    if rate is None:
+        raise UsageError(f"--relay-rate {text!r} is not a number of bytes per second", hint)
+    if 0 < rate < RELAY_BYTES_PER_S_MIN:
+        raise UsageError(
+            f"--relay-rate {text} is {rate} B/s, and less than {RELAY_BYTES_PER_S_MIN >> 10} KiB/s "
+            "would cut the relayed machines off",
+            f"{hint}. To relay for nobody, use --no-relay",
+        )
+    return rate
 
 
 def checked_shares(texts: list[str]) -> tuple[str, ...]:

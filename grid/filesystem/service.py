@@ -250,7 +250,6 @@ class FileService:
         peers, before, moved_s = self.node.peers, None, 0.0
         while True:
             others = [status for status in (await peers.survey()).values() if not status.leaving]
-            health = await self._health()
             standings = [
                 status.standing
                 for status in others
@@ -259,6 +258,12 @@ class FileService:
             votes = not standings or any(
                 node.peer == peers.me for each in standings for node in each.members
             )
+            if before is None and votes and standings:
+                await note(
+                    "handing over the catalogue of grid://. If the other machines can't reach "
+                    f"each other without this one, that gives up after about {STALLED_S:.0f} s"
+                )
+            health = await self._health()
             if before is None and health.only_here and others:
                 await note(f"handing over {health.only_here} of the files in grid://")
             if (progress := [status.used_bytes for status in others]) != before:

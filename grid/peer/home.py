@@ -89,6 +89,15 @@ def parse_address(text: str) -> tuple[str, int]:
     return address
 
 
+def _is_malformed_ip(host: str) -> bool:
+    """Return True if `host` can't be a name, and is not a valid IP address either."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return ":" in host or host.replace(".", "").isdigit()
+    return False
+
+
 def parse_remote(text: str) -> tuple[str, int]:
     """Return (host, port) of another machine's address as a user typed it. Raises ConfigError.
 
@@ -102,6 +111,7 @@ def parse_remote(text: str) -> tuple[str, int]:
         address is None
         or address[0] in UNSPECIFIED
         or parse_offered_address(format_address(address)) is None
+        or _is_malformed_ip(address[0])
     ):
         hint = "write HOST or HOST:PORT, such as 203.0.113.7, vm.example.org or [2001:db8::5]:4743"
         raise ConfigError("usage", f"{text!r} is not an address of another machine", hint)

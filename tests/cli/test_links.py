@@ -45,7 +45,7 @@ def test_plain_table_has_one_word_for_the_link() -> None:
 
 
 def test_machine_that_is_alone_says_so(capfd: pytest.CaptureFixture[str]) -> None:
-    warning = "this machine reaches no other member of its grid: no member answers"
+    warning = "this machine reaches no other member of its grid yet: no member answers"
     status = {"peers": [machine(1)], "alone": "no member answers"}
     assert warning in texts(overview(status, 80, 8))
     announce({"address": "10.0.0.1:4743", "alone": "no member answers"})

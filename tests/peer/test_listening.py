@@ -11,10 +11,11 @@ import pytest
 
 from cli.errors import UsageError
 from cli.main import main
-from cli.peer_process.join_options import as_arguments, checked_advertised
+from cli.peer_process.join_options import as_arguments, checked_advertised, checked_relay_rate
 from dht.address import Address
-from grid.peer.home import ConfigError, Home, JoinOptions
+from grid.peer.home import ConfigError, Home, JoinOptions, parse_remote
 from grid.peer.members.profile import Profile
+from grid.peer.members.short_codes import public_address
 from grid.peer.network.listening import NEXT_PORTS_MAX, free_address, open_port, port_note
 from simulations.doubles.network import MemoryNetwork
 
@@ -169,3 +170,26 @@ def test_network_options_reach_the_background_peer(
     assert main(["join", "--home", str(home.path), *words]) == 0
     assert main(["join", "--home", str(home.path), *as_arguments(got[0])]) == 0
     assert [(o.advertised, o.relay, o.relay_bytes_per_s) for o in got] == [expected, expected]
+
+
+def test_relay_rate_may_be_written_per_second() -> None:
+    assert [checked_relay_rate(text) for text in ("2MB/s", "64K", "0")] == [2 << 20, 64 << 10, 0]
+
+
+@pytest.mark.parametrize("text", ["5", "63K", "fast", "/s"])
+def test_unusable_relay_rate_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="--relay-rate"):
+        checked_relay_rate(text)
+
+
+@pytest.mark.parametrize("text", ["203.0.113.777", "203.0.113:4743", "[2001:db8:::5]"])
+def test_malformed_ip_address_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="is not an address"):
+        parse_remote(text)
+
+
+def test_short_code_offers_other_networks_no_private_address() -> None:
+    private = ["192.168.1.2:4743", "127.0.0.1:4743", "[fd00::2]:4743"]
+    assert public_address(private) == ""
+    for public in ("203.0.113.7:4743", "home.example.org:5000"):
+        assert public_address([*private, public]) == public

@@ -8,12 +8,14 @@ join, or the user ends the command first, the invite is withdrawn.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from dht.address import UNSPECIFIED
+from dht.address import UNSPECIFIED, parse_address
 from dht.core.identity import peer_id
 from dht.core.invite import Grant, Invite
 from dht.core.membership import MembershipError
@@ -21,6 +23,7 @@ from grid.ipc.control_client import ControlError
 from grid.transport.codes import nearby
 from grid.transport.codes.code import CODE_LIFETIME_S
 from grid.transport.codes.exchange import State
+from grid.transport.join.failures import PRIVATE_NETWORKS
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
@@ -36,6 +39,20 @@ INVITE_LIFETIME_S: Final = 86_400.0
 """The invite's nominal life. It is long because the new machine checks it against its own clock."""
 AGAIN: Final = "for a new code, type: grid invite --short"
 log = logging.getLogger(__name__)
+
+
+def public_address(addresses: Iterable[str]) -> str:
+    """Return the first HOST:PORT that may work from another network, or "" if there is none."""
+    for text in addresses:
+        if (address := parse_address(text)) is None:
+            continue
+        try:
+            ip = ip_address(address[0])
+        except ValueError:
+            return text  # The user has advertised this name.
+        if not (ip.is_loopback or ip.is_link_local or any(ip in net for net in PRIVATE_NETWORKS)):
+            return text
+    return ""
 
 
 @dataclass
@@ -84,6 +101,7 @@ class ShortCodes:
                 "expires_s": lifetime_s,
                 "announced": is_announced,
                 "address": self.profile.address,
+                "public_address": public_address(self.profile.addresses()),
             }
             await call.event("code", details)
             state = await opened.wait()

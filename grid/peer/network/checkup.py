@@ -192,7 +192,10 @@ class Checkup:
     def _udp(self, command: str) -> Iterator[Check]:
         blocked = self._without_udp()
         if working := [peer for peer in self._neighbours() if peer not in blocked]:
-            yield Check("udp", True, f"UDP works with {self.links.names(working)}")
+            text = f"UDP works with {self.links.names(working)}"
+            if self.links.unreachable():
+                text += " (this check leaves out the unreachable machines)"
+            yield Check("udp", True, text)
         if blocked:
             text = f"UDP does not work with {self.links.names(blocked)}, so TCP is used instead"
             hint = "grid doctor there" if working else self._open_here(command)
@@ -218,3 +221,6 @@ class Checkup:
             yield Check("relay", True, f"this machine relays for {names(served)}")
         if self.profile.options.relay is False:
             yield Check("relay", None, "this machine relays for nobody, because of --no-relay")
+        elif rate := self.profile.options.relay_bytes_per_s:
+            text = f"this machine relays at most {rate / 1024:,.0f} KiB/s, because of --relay-rate"
+            yield Check("relay", True, text)

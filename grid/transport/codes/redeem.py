@@ -31,6 +31,9 @@ from grid.transport.dialling import brief, open_stream
 from grid.transport.errors import HandshakeError, JoinError, VersionMismatch, WrongGrid
 from grid.transport.limits import ADMIT_S
 
+ORDINARY_INVITE: Final = (
+    "Or get an ordinary invite with grid invite, and type here: grid join --wait - <<<INVITE"
+)
 NAMED_MAX: Final = 4
 """The maximum number of unreachable addresses that an error names."""
 
@@ -121,7 +124,8 @@ def _not_open(state: State, number: int, place: str) -> JoinError:
     return JoinError(
         "code-unknown",
         f"the peer at {place} has no open code with the number {number}. "
-        "Check the number, and that grid invite --short is still waiting on that machine",
+        "Check the number, and that grid invite --short is still waiting on that machine. "
+        f"{ORDINARY_INVITE}",
     )
 
 
@@ -130,11 +134,13 @@ def _not_found(number: int, silent: list[str]) -> JoinError:
         return JoinError(
             "unreachable",
             f"no peer answers at {', '.join(silent[:NAMED_MAX])}. Check the address, and that the "
-            "inviting machine's firewall lets in TCP on that port. The code was not spent",
+            "inviting machine's firewall lets in TCP on that port. The code was not spent. "
+            f"{ORDINARY_INVITE}",
         )
     return JoinError(
         "code-unknown",
         f"no machine on this network announces code {number}. Check the number, and that grid "
         "invite --short is still waiting: a code ends after ten minutes or one wrong guess. If "
-        "that machine is on another network or multicast is blocked, add --via HOST[:PORT]",
+        "that machine is on another network or multicast is blocked, add --via HOST[:PORT]. "
+        f"{ORDINARY_INVITE}",
     )

@@ -63,7 +63,10 @@ async def admit(mesh: Mesh, network: Network, address: Address) -> Hello:
             ):
                 return hello
             if trio.current_time() >= until_s:
-                text = f"no machine waits to join there: {describe(address, error, network)}"
+                text = (
+                    f"no machine waits to join there: {describe(address, error, network)}. "
+                    "Check the address, and that grid join --wait is running on that machine"
+                )
                 raise JoinError("unreachable", text) from error
         await trio.sleep(PAUSE_S)
 
