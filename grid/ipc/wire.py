@@ -27,6 +27,7 @@ from __future__ import annotations
 import struct
 from functools import reduce
 from operator import or_
+from typing import Any
 
 import msgspec
 
@@ -110,6 +111,13 @@ class Options(Message, frozen=True):
     """The labels, such as "gpu", that a machine must have to run the tasks."""
     pure: bool = True
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
+    gpus: float | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A task's function may refer to the result of `grid.options`, and be unpickled by a release
+        # that has no field `gpus`. The field is therefore left out unless it is used.
+        fields = msgspec.structs.astuple(self)
+        return Options, fields if self.gpus is not None else fields[:-1]
 
 
 class SandboxInfo(Message, frozen=True):

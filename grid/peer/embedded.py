@@ -48,6 +48,7 @@ from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import ChildGone, WorkerPool, WorkerStartError
 from grid.worker.processes.process import Child
 from grid.worker.runner import TaskRunner
+from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.workspace import Workspace, fetch_segment
 
@@ -162,7 +163,7 @@ async def _serve(
 
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(
-        slots, processes, spool, scheduler, nursery, fetch, data.serve
+        slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
     runner.driver = driver
     slots.runners.append(runner)

@@ -36,12 +36,16 @@ PATHS: Final = "paths"
 `grid.transport.paths`.
 """
 
+GPUS: Final = "gpus"
+"""The peer counts GPUs, and understands the field `gpus` of a job and of a stage's options."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",
     FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
     PATHS: "be reached through a relay, or act as one",
+    GPUS: "take part in jobs that ask for a number of GPUs",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

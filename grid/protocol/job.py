@@ -21,6 +21,7 @@ from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
 from grid.protocol import codec, features
 from grid.protocol.errors import RefusedError
+from grid.protocol.resources import Gpus
 
 JobId = NewType("JobId", bytes)
 BlobId = bytes
@@ -30,6 +31,11 @@ FORMAT_1_FIELDS: Final = 18
 """The number of fields in a spec signed by the first release (format 1). The last of those fields
 is `owner_name`.
 """
+
+FORMAT_2_FIELDS: Final = 23
+"""The number of fields in a spec signed by the second release. The last is `sealed_env`."""
+PRIORITY_MAX: Final = 1_000_000
+"""The highest priority of a job. Its negative is the lowest."""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -146,9 +152,11 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `sealing.py`."""
     needs: features.Names = ()
-    """The optional protocol features that a peer must have to run the job. `sign_spec` omits this
-    field when it is empty.
-    """
+    """The optional protocol features that a peer must have to run the job."""
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    """Among one owner's jobs, those with a higher priority get slots first."""
+    gpus: Gpus = 0.0
+    """The number of GPUs for each call of the script, unless the call says otherwise."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -202,9 +210,12 @@ def job_id(payload: bytes) -> JobId:
 def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
     """Encode a spec and sign it with `identity`, which must be the submitter's."""
     assert spec.submitter == identity.public
-    # The last field, `needs`, is left out if it is empty. A job that needs no optional feature thus
-    # has the same bytes and the same id in every release.
-    payload = codec.encode(spec if spec.needs else msgspec.structs.astuple(spec)[:-1])
+    # Trailing fields that the second release lacks are left out if they are unused. A job that uses
+    # nothing new thus has the same bytes and the same id in every release.
+    fields = list(msgspec.structs.astuple(spec))
+    while len(fields) > FORMAT_2_FIELDS and not fields[-1]:
+        fields.pop()
+    payload = codec.encode(fields)
     return SignedSpec(payload, identity.sign(SPEC_DOMAIN, payload), chain)
 
 

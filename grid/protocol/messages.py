@@ -40,6 +40,7 @@ from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
 from grid.protocol.policy import Policy
+from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
 from grid.protocol.transcript import SPANS_MAX, Span
 
@@ -144,6 +145,23 @@ class Steal(Message, tag=10, frozen=True):
     """
     memory_bytes: int = 0
     """The memory that the sender's tasks may use together, or 0 for no limit."""
+    gpus: Gpus = 0.0
+    """The number of GPUs that the sender's machine offers."""
+
+    @classmethod
+    def of(
+        cls, job: bytes, epoch: int, offer: Resources, known_stages: Ranges = (), bare: bool = False
+    ) -> Steal:
+        """Return a request for tasks that fit `offer`, and that fill `offer.cpus` slots."""
+        tags = tuple(sorted(offer.tags))
+        return cls(
+            job, epoch, offer.cpus, tags, known_stages, (), bare, offer.memory_bytes, offer.gpus
+        )
+
+    @property
+    def offer(self) -> Resources:
+        """The resources of the sender's machine, with the slots that it wants to fill."""
+        return Resources(self.slots, self.memory_bytes, self.gpus, frozenset(self.tags))
 
 
 class Give(Message, tag=11, frozen=True):
@@ -251,9 +269,9 @@ class Claims(Message, tag=15, frozen=True):
     the leader has not acknowledged.
     """
     slots: int
-    """The helper's capacity in slots. A slot normally runs one task at a time."""
+    """The number of this job's tasks that the helper runs at once. See `TaskRunner.width`."""
     busy: int
-    """The number of those slots that are in use."""
+    """The number of the helper's slots that any job is using."""
     have: tuple[bytes, ...] = ()
     """The blobs that the helper has downloaded since its last heartbeat, and can now serve to
     others.

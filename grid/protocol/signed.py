@@ -25,6 +25,7 @@ from dht.core.identity import Identity, PeerId, peer_id, verify
 from grid.ipc.ranges import TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
+from grid.protocol.resources import Gpus, Resources
 
 DECLARATION_DOMAIN: Final = "grid/stage/1"
 GRANT_DOMAIN: Final = "grid/bundle/1"
@@ -69,14 +70,13 @@ class StageOptions(msgspec.Struct, array_like=True, frozen=True):
     """The labels, such as "gpu", that a machine must have to run the tasks."""
     pure: bool = True
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
+    gpus: Gpus = 0.0
+    """Earlier releases ignore this field, so a job that sets it needs the feature `GPUS`."""
 
-    def fits(self, tags: frozenset[str], memory_bytes: int) -> bool:
-        """Return whether a peer with these tags and this memory (0 for no limit) can run the
-        stage.
-        """
-        return tags.issuperset(self.tags) and (
-            not memory_bytes or self.memory_bytes <= memory_bytes
-        )
+    @property
+    def needs(self) -> Resources:
+        """The resources that each task needs."""
+        return Resources(max(1, self.cpus), self.memory_bytes, self.gpus, frozenset(self.tags))
 
 
 class Declaration(msgspec.Struct, array_like=True, frozen=True):

@@ -408,6 +408,7 @@ class JobRun:
             options.cpus,
             options.memory_bytes,
             options.tags,
+            gpus=spec.gpus,
         )
         job_state = self.replica.job_state if self.replica is not None else None
         recorded = None

@@ -26,6 +26,7 @@ from blake3 import blake3
 from grid.ipc import wire
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
+from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
@@ -181,7 +182,7 @@ class Producer:
     def _begin(self, message: wire.Stage, first: tuple[int, bytes] | None) -> StageState:
         function = self._functions[message.fn]
         parent = (message.parent_stage, message.parent_index) if self._nested else None
-        options = merged(self._scheduler.defaults, message.options)
+        options = merged(self._scheduler.defaults, message.options, self._nested)
         name = message.name or function.name
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
@@ -381,8 +382,13 @@ class Producer:
         self._throttled.discard(index)
 
 
-def merged(defaults: StageOptions, options: wire.Options) -> StageOptions:
-    """Return a stage's options. The job's defaults fill in any option that the stage omits."""
+def merged(defaults: StageOptions, options: wire.Options, nested: bool = False) -> StageOptions:
+    """Return a stage's options. The job's defaults fill in any option that the stage omits.
+
+    The calls that a task makes (`nested`) don't get the job's GPUs by default. The task keeps its
+    own GPUs while it waits for them, so they might never find one free.
+    """
+    gpus = options.gpus if options.gpus is not None else 0.0 if nested else defaults.gpus
     return StageOptions(
         retries=defaults.retries if options.retries is None else max(0, options.retries),
         task_timeout_s=defaults.task_timeout_s
@@ -394,6 +400,7 @@ def merged(defaults: StageOptions, options: wire.Options) -> StageOptions:
         else max(0, options.memory_bytes),
         tags=tuple(sorted({*defaults.tags, *options.tags})),
         pure=options.pure,
+        gpus=min(gpus, GPUS_MAX) if gpus > 0 else 0.0,
     )
 
 

@@ -147,7 +147,7 @@ def explain(
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
     for stage in runner.queue.stages():
         options, slots = runner.store.stages[stage].options, runner.slots
-        if options.fits(slots.tags, slots.memory_bytes):
+        if slots.offer.covers(options.needs):
             continue
         code, needed = "no-memory", f"with {options.memory_bytes >> 20} MiB of memory for each task"
         if not slots.tags.issuperset(options.tags):

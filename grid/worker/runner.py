@@ -7,7 +7,7 @@ The runner works the same way in both cases.
 
 Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
 one function. The machine's capacity is counted in slots, and a running task normally takes one.
-When `Slots` offers a free slot, the runner takes a range from the queue and gives it to a worker.
+When `Slots` gives the job a turn, the runner takes a range from the queue and gives it to a worker.
 The range is then called a bundle, and should run for about `limits.GRAIN_S` seconds. The pickled
 arguments of consecutive tasks are stored together in a segment. If a range's segment is on another
 machine, the range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts
@@ -32,6 +32,7 @@ import trio
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
+from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
@@ -39,10 +40,11 @@ from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore
 from grid.worker.segments import Segment
+from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
 from grid.worker.task_queue import TaskQueue
-from grid.worker.worker_handle import Bundle, WorkerHandle
+from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import JobProcesses
@@ -60,6 +62,7 @@ class TaskRunner:
         nursery: trio.Nursery,
         fetch: Callable[[HeldSegment], Awaitable[None]],
         requests: ServeRequest,
+        party: Party,
     ) -> None:
         """Create a runner with an empty queue and no workers.
 
@@ -67,6 +70,7 @@ class TaskRunner:
         requests that tasks send to this peer, such as storing a blob.
         """
         self.slots = slots
+        self.party = party
         self.scheduler = scheduler
         self.queue = TaskQueue()
         self.store = SegmentStore()
@@ -173,12 +177,34 @@ class TaskRunner:
         return busy
 
     @property
-    def memory_bytes(self) -> int:
-        """The total memory that the running tasks and the reruns have requested."""
-        reserved = sum(
-            self.store.stages[work.stage].options.memory_bytes for work in self.supervisor.reruns
-        )
-        return reserved + sum(worker.memory_bytes for worker in self.workers if worker.slots)
+    def in_use(self) -> Resources:
+        """The resources that the running tasks and the reruns have taken.
+
+        A task that waits for calls of its own keeps its GPUs, but not its slots or its memory.
+        """
+        cpus, memory_bytes, gpus = 0, 0, 0.0
+        for worker in self.workers:
+            if worker.bundles:
+                gpus += worker.kind.gpus
+                if not worker.blocked:
+                    cpus += worker.cpus
+                    memory_bytes += worker.memory_bytes
+        for work in self.supervisor.reruns:
+            cpus += self._cpus_of(work.stage)
+            memory_bytes += self.store.stages[work.stage].needs.memory_bytes
+        return Resources(cpus, memory_bytes, gpus)
+
+    @property
+    def width(self) -> int:
+        """The number of this job's tasks that the machine runs at once, under its current load.
+
+        The leader offers any tasks beyond this number to other machines. Queued tasks may wait
+        because other jobs have the slots, or because each of them needs several slots or a GPU.
+        """
+        if not self.queue:
+            return self.slots.total
+        running = sum(1 for worker in self.workers if worker.bundles)
+        return running + self.supervisor.starting.total() + len(self.fetches)
 
     @property
     def blocked(self) -> int:
@@ -214,94 +240,133 @@ class TaskRunner:
 
     # ---- giving tasks to workers ----
 
-    def feed(self, free: int) -> int:
-        """Give a bundle to an idle worker, and return how many of the `free` slots it takes.
+    def demands(self) -> list[Demand]:
+        """Return the waiting tasks that this machine can run, grouped by their needs.
 
-        If no worker is idle, start new workers and return 0. Only `Slots` may call this method.
+        The groups are in the order of the queue. Tasks that wait for their arguments are included.
         """
-        if self.closed or not self.queue:
-            return 0
-        for gpu, count in self._queued_by_sandbox().items():
-            for worker in self.workers:
-                if worker.idle and worker.gpu == gpu:
-                    self._assign(worker, free)
-                    if worker.slots:
-                        return worker.slots
-                    break
-            else:
-                while (
-                    self.supervisor.starting[gpu] < min(free, count)
-                    and self.blocked < limits.WORKERS_BLOCKED_MAX
-                ):
-                    self.supervisor.start_worker(gpu)
-        return 0
+        if self.closed or not (self.queue.total or self.fetches):
+            return []
+        offer = self.slots.offer
+        return [
+            Demand(self.party, needs, tasks)
+            for needs, tasks in self._waiting().items()
+            if offer.covers(needs)
+        ]
 
-    def _queued_by_sandbox(self) -> dict[bool, int]:
-        """Count the queued tasks that need a GPU worker (key True) and the others (key False).
-
-        The dict is ordered so that its first entry includes the task at the head of the queue.
-        """
-        if not self.has_gpu_sandbox:
-            return {False: self.queue.total}
-        counts: dict[bool, int] = {}
-        for stage in self.queue.stages():
-            gpu = self._needs_gpu_worker(stage)
-            counts[gpu] = counts.get(gpu, 0) + self.queue.count(stage)
+    def _waiting(self) -> dict[Resources, int]:
+        """Count the tasks that wait for a worker or for their arguments, by their needs."""
+        # A job may have thousands of queued stages, which nearly always have the same needs.
+        if len(self.store.needs) == 1 and not self.fetches:
+            return dict.fromkeys(self.store.needs, self.queue.total)
+        counts: dict[Resources, int] = {}
+        sizes = [(stage, self.queue.count(stage)) for stage in self.queue.stages()]
+        for stage, size in (*((work.stage, work.size) for work in self.fetches), *sizes):
+            needs = self.store.stages[stage].needs
+            counts[needs] = counts.get(needs, 0) + size
         return counts
 
-    def _needs_gpu_worker(self, stage: int) -> bool:
-        return self.has_gpu_sandbox and asks_for_gpu(
-            self.slots.tags.intersection(self.store.stages[stage].options.tags)
+    def feed(self, demand: Demand) -> bool:
+        """Start a task of `demand`, or prepare for one. Return False if neither is possible.
+
+        If the task must wait for a new worker or for its arguments, `demand.promised` is raised.
+        Only `Slots` may call this method, and only if the resources for the task are free.
+        """
+        kind, supervisor = self._kind_for(demand.needs), self.supervisor
+        if worker := self._idle_worker(kind):
+            if self._assign(worker, demand.needs):
+                demand.tasks = self._waiting().get(demand.needs, 0)
+                return True
+            if demand.promised >= len(self.fetches):
+                return False
+        elif demand.promised >= supervisor.starting[kind]:
+            if self.blocked >= limits.WORKERS_BLOCKED_MAX:
+                return False
+            if not supervisor.start_worker(kind):
+                # Idle workers have yet to give up the GPUs. One slot is enough for the meantime.
+                demand.tasks = 0
+        demand.promised += 1
+        return True
+
+    def has_gpus_for(self, demand: Demand) -> bool:
+        """Return True if one of the workers has the GPUs for a task, or a new one can get them."""
+        kind = self._kind_for(demand.needs)
+        return (
+            self._idle_worker(kind) is not None
+            or self.supervisor.starting[kind] > demand.promised
+            or self.slots.gpus.has_room(kind.gpus)
         )
 
-    def _cpus_of(self, stage: int) -> int:
-        return min(self.store.stages[stage].options.cpus, self.slots.total)
+    def keeps_gpus(self, demand: Demand) -> bool:
+        """Return True if the demand's next task gets GPUs without waiting for its turn.
 
-    def feed_ahead(self) -> None:
+        That is so while a worker's turn lasts (see `Lease.turn_until_s`). It is also so while tasks
+        wait for calls of their own. Such tasks keep their GPUs, so holding the other GPUs back for
+        a larger task could leave both waiting forever.
+        """
+        worker = self._idle_worker(self._kind_for(demand.needs))
+        if worker is not None and worker.lease is not None:
+            until_s = worker.lease.turn_until_s
+            if until_s is None or trio.current_time() < until_s:
+                return True
+        return self.blocked > 0 and self.has_gpus_for(demand)
+
+    def _idle_worker(self, kind: WorkerKind) -> WorkerHandle | None:
+        for worker in self.workers:
+            if worker.kind == kind and worker.idle:
+                if not self._is_evicted(worker):
+                    return worker
+                worker.end("idle")
+        return None
+
+    def _is_evicted(self, worker: WorkerHandle) -> bool:
+        """Return True if the worker has a GPU that the machine's owner has stopped offering."""
+        return worker.lease is not None and not self.slots.gpus.offers(worker.lease)
+
+    def _kind_for(self, needs: Resources) -> WorkerKind:
+        if not needs.gpus and not needs.tags:
+            return PLAIN
+        wants_gpu = bool(needs.gpus) or asks_for_gpu(needs.tags)
+        return WorkerKind(needs.gpus, self.has_gpu_sandbox and wants_gpu)
+
+    def _cpus_of(self, stage: int) -> int:
+        return min(self.store.stages[stage].needs.cpus, self.slots.total)
+
+    def feed_ahead(self, needs: Resources) -> None:
         """Give a second bundle to each worker whose tasks are short, so that it never has to wait.
 
-        `Slots` calls this method after it has shared out the free slots.
+        `Slots` calls this method if only this job's tasks with these needs are waiting.
         """
         for worker in self.workers:
             if not self.queue or self.closed:
                 return
             if 0 < len(worker.bundles) < limits.BUNDLES_AHEAD and not (
-                worker.blocked or worker.has_nested_calls or worker.gone
+                worker.blocked or worker.has_nested_calls or worker.gone or self._is_evicted(worker)
             ):
                 last = next(reversed(worker.bundles.values()))
-                if not self._runs_long(last.stage):
-                    self._assign(worker, worker.slots, ahead=True)
+                if self.store.stages[last.stage].needs == needs and not self._runs_long(last.stage):
+                    self._assign(worker, needs, ahead=True)
 
-    def _assign(self, worker: WorkerHandle, free: int, ahead: bool = False) -> None:
-        """Give a worker the first queued tasks that it can run within `free` slots.
+    def _assign(self, worker: WorkerHandle, needs: Resources, ahead: bool = False) -> bool:
+        """Give a worker the first queued tasks with these needs, and return True if there were any.
 
         `ahead` means that the worker is busy, so the new bundle will wait behind its current one.
         """
-        slots = self.slots
 
         def count_of(stage: int) -> int:
-            """Return the size of the next bundle of a stage, or 0 if the worker can't run it
-            now.
-            """
+            """Return the size of a stage's next bundle, or 0 if the worker can't run it now."""
             known = self.store.stages[stage]
-            options = known.options
-            if known.function.body is None or min(options.cpus, slots.total) > free:
+            if known.function.body is None or known.needs != needs:
                 return 0
-            if not options.fits(slots.tags, slots.memory_bytes):
+            if ahead and self._runs_long(stage):
                 return 0
-            if worker.gpu != self._needs_gpu_worker(stage):
-                return 0
-            if ahead and (options.memory_bytes != worker.memory_bytes or self._runs_long(stage)):
-                return 0
-            if not ahead and not slots.room_for(options.memory_bytes):
-                return 0
-            return known.pace.grain(self.queue.count(stage), slots.total)
+            return known.pace.grain(self.queue.count(stage), self.slots.total)
 
         given = 0
         while not given and len(self.fetches) < limits.PREFETCH_SEGMENTS:
             work = self.queue.take_head(count_of)
             if work is None:
-                return
+                break
             stage = self.store.stages[work.stage]
             for segment in stage.segments.overlapping(work.lo, work.hi):
                 at, end = max(work.lo, segment.first), min(work.hi, segment.end)
@@ -311,6 +376,7 @@ class TaskRunner:
                     same = TaskRange(work.stage, at, stage.same_attempt(at, end))
                     given += self._give(worker, same, stage, stage.held[segment.first])
                     at = same.hi
+        return given > 0
 
     def pieces(self, work: TaskRange) -> list[tuple[Segment, TaskRange]]:
         """Split a range at segment boundaries, and return each segment with its part of the range.

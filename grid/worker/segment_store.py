@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
+from grid.protocol.resources import Resources
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
@@ -63,6 +64,7 @@ class HeldStage:
 
     index: int
     options: StageOptions
+    needs: Resources
     function: HeldFunction
     pace: Pace
     held: dict[int, HeldSegment] = field(default_factory=dict)
@@ -102,6 +104,8 @@ class SegmentStore:
     def __init__(self) -> None:
         self.stages: dict[int, HeldStage] = {}
         self.functions: dict[bytes, HeldFunction] = {}
+        self.needs: dict[Resources, None] = {}
+        """The distinct needs of the stages' tasks."""
         self._numbers = itertools.count()
 
     def add_function(self, digest: bytes, body: Payload | None) -> HeldFunction:
@@ -122,7 +126,8 @@ class SegmentStore:
         """Add a stage if it is new, and return it. Call this before queueing any of its tasks."""
         stage = self.stages.get(index)
         if stage is None:
-            stage = self.stages[index] = HeldStage(index, options, function, Pace(function.pace))
+            stage = HeldStage(index, options, options.needs, function, Pace(function.pace))
+            self.stages[index], self.needs[stage.needs] = stage, None
             function.pace = stage.pace
         return stage
 
@@ -165,6 +170,7 @@ class SegmentStore:
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)
             del self.stages[index]
+        self.needs = dict.fromkeys(stage.needs for stage in self.stages.values())
         used = {stage.function.digest for stage in self.stages.values()}
         unused = [digest for digest in self.functions if digest not in used]
         return [self.functions.pop(digest).number for digest in unused[:-UNUSED_FUNCTIONS_MAX]]

@@ -1,27 +1,35 @@
-"""Shares this machine's capacity fairly between the jobs that run tasks on it.
+"""Shares this machine's slots, memory and GPUs fairly between the jobs that run tasks on it.
 
 A slot is a unit of capacity. A running task takes one slot, or as many as its `cpus` option asks
 for. The peer (the daemon on this machine) has one `Slots` object, and each job registers its
 `TaskRunner` there. Any code that queues a task or frees a slot then calls `Slots.fill`.
 
-- `fill` decides which job may start tasks. It never blocks, and it may be called from within
-  another call of `fill`.
-- The job that uses the fewest slots is served first. In a tie, the job that has waited longest
-  wins.
+- `fill` decides which tasks start. It never blocks, and it may be called from within another call
+  of `fill`. `sharing/turns.py` has the rule by which it chooses between owners and their jobs.
+- GPUs, memory and slots each have their own order of turns. The tasks that need a GPU compete for
+  it first, and only the winner goes on to compete for memory and for slots. A task that waits for a
+  GPU therefore keeps no slot empty.
+- A job whose turn has come may not be ready: it may have to start a worker, download arguments, or
+  ask another machine for tasks (`sharing/bids.py`). The resources are then *promised* to it. If
+  they went to another job instead, a delay of milliseconds could cost a turn of hours. Promises are
+  not stored. Each `fill` works them out again.
 - If a job's runner raises an exception, only that job stops on this machine. The exception does not
   reach the caller of `fill`, which may be working for another job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from operator import attrgetter
-from typing import TYPE_CHECKING, ParamSpec, Protocol
+from typing import TYPE_CHECKING, Final, ParamSpec, Protocol
 
 import trio
 
 from grid.platform import capacity
-from grid.worker.task_queue import TaskQueue
+from grid.protocol.resources import Resources
+from grid.worker.sharing.bids import Bid
+from grid.worker.sharing.gpus import Gpus
+from grid.worker.sharing.turns import Demand, Party, Turns
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import WorkerPool
@@ -32,20 +40,26 @@ TIMEOUT_CHECK_S = 0.05
 """The interval between checks of tasks' time limits. A task may overrun its limit by this much."""
 IDLE_CHECK_S = 5.0
 """The interval between checks for workers that have been idle for too long."""
+COUNTED: Final = ("gpus", "memory_bytes", "cpus")
+"""The fields of `Resources` that are shared out, in the order in which tasks compete for them."""
+ONE_SLOT: Final = Resources()
 _BUSY: Callable[[Runner], int] = attrgetter("busy")
 
 
 class Runner(Protocol):
     """The part of a job's `TaskRunner` that `Slots` uses."""
 
-    queue: TaskQueue
+    party: Party
 
     @property
     def busy(self) -> int: ...
     @property
-    def memory_bytes(self) -> int: ...
-    def feed(self, free: int) -> int: ...
-    def feed_ahead(self) -> None: ...
+    def in_use(self) -> Resources: ...
+    def demands(self) -> list[Demand]: ...
+    def has_gpus_for(self, demand: Demand) -> bool: ...
+    def keeps_gpus(self, demand: Demand) -> bool: ...
+    def feed(self, demand: Demand) -> bool: ...
+    def feed_ahead(self, needs: Resources) -> None: ...
     def check_timeouts(self) -> bool: ...
     def end_idle_workers(self, now_s: float) -> None: ...
     def fail(self, error: Exception) -> None: ...
@@ -55,9 +69,14 @@ class Slots:
     """The slots of this machine, and the runners of the jobs that compete for them."""
 
     def __init__(
-        self, pool: WorkerPool, total: int, tags: tuple[str, ...] = (), memory_bytes: int = 0
+        self,
+        pool: WorkerPool,
+        total: int,
+        tags: tuple[str, ...] = (),
+        memory_bytes: int = 0,
+        gpus: Iterable[str] = (),
     ) -> None:
-        """Create `total` slots on a machine with the given tags.
+        """Create `total` slots on a machine with the given tags and GPUs.
 
         `memory_bytes` limits the total memory that running tasks may declare. Zero means no limit.
         """
@@ -65,21 +84,38 @@ class Slots:
         self.given_tags = self.tags = frozenset(tags)
         self.pool = pool
         self.total = total
-        self.threads = max(1, capacity.cpus() // max(1, total))
-        """The number of cores per slot. Numerical libraries may start this many threads per
-        slot.
-        """
+        self._cores = capacity.cpus()
         self.memory_bytes = memory_bytes
+        self.gpus = Gpus(gpus)
+        self.bids: dict[Party, Bid] = {}
+        """The bids of the jobs that could get tasks from other machines."""
         self.runners: list[Runner] = []
         """The runners of all jobs, with the most recently served runner last."""
         self.on_free: list[Callable[[], None]] = []
         """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
-        """An event that is set when a worker receives tasks with a time limit."""
+        """An event that is set when a worker receives tasks with a time limit, or a bid wins."""
         self.draining = False
         """True if no further tasks may be given to workers."""
         self._filling = False
         self._fill_again = False
+        self._promised: dict[Party, int] = {}
+        """The slots that the last `fill` has kept free for each job."""
+        self._is_holding_back = False
+        """True if the last `fill` has kept all free slots for a task that needs more of them."""
+        self._turns: dict[str, Turns] = {}
+        """The order of turns for each of `COUNTED`. It is empty while no tasks compete."""
+        self._shared_s = 0.0
+
+    @property
+    def offer(self) -> Resources:
+        """The resources that this machine offers to tasks, including those in use."""
+        return Resources(self.total, self.memory_bytes, len(self.gpus.devices), self.tags)
+
+    @property
+    def threads(self) -> int:
+        """The number of cores per slot. Numerical libraries may start this many threads in each."""
+        return max(1, self._cores // max(1, self.total))
 
     @property
     def busy(self) -> int:
@@ -91,13 +127,14 @@ class Slots:
         """The number of slots not in use."""
         return max(0, self.total - self.busy)
 
-    def room_for(self, memory_bytes: int) -> bool:
-        """Return True if a task that declares `memory_bytes` fits beside the running tasks."""
-        if not memory_bytes or not self.memory_bytes:
-            return True
-        return (
-            sum(runner.memory_bytes for runner in self.runners) + memory_bytes <= self.memory_bytes
-        )
+    @property
+    def spare(self) -> int:
+        """The number of free slots that no waiting task has a claim to."""
+        return 0 if self._is_holding_back else max(0, self.free - sum(self._promised.values()))
+
+    def open_to(self, party: Party) -> int:
+        """Return the number of free slots that a job could fill if it had more tasks here."""
+        return 0 if self.draining else self.spare + self._promised.get(party, 0)
 
     def fill(self) -> None:
         """Start queued tasks until no slot is free or no task can start."""
@@ -115,37 +152,113 @@ class Slots:
             callback()
 
     def _share(self) -> None:
-        """Share out the free slots, then let busy workers queue their next batch of tasks."""
-        waiting = [runner for runner in self.runners if runner.queue.total]
-        if self.draining or not waiting:
-            return
-        free = self.free
-        while free > 0 and waiting:
-            runner = min(waiting, key=_BUSY) if len(waiting) > 1 else waiting[0]
-            used = _guarded(runner, runner.feed, free)
-            if used > 0:
+        """Share out the free resources, then let busy workers queue their next batch of tasks."""
+        self._promised, self._is_holding_back = {}, False
+        runners = () if self.draining else self.runners
+        queued = {demand: runner for runner in runners for demand in runner.demands()}
+        now_s = trio.current_time()
+        bids = self._open_bids(queued, now_s)
+        waiting = [*bids, *queued]
+        in_use = {runner.party: runner.in_use for runner in self.runners}
+        self._advance(now_s, in_use, waiting)
+        free = self.total - sum([each.cpus for each in in_use.values()])
+        room = self.memory_bytes - sum([each.memory_bytes for each in in_use.values()])
+        while free > 0 and any(demand in queued for demand in waiting):
+            demand = self._next(waiting, queued, free, room)
+            if demand is None:
+                break
+            promised = demand.promised
+            if demand in bids:
+                bids[demand].won(now_s)
+                self.timed.set()
+                demand.promised += 1
+            elif _guarded(runner := queued[demand], runner.feed, demand):
                 self.runners.remove(runner)
                 self.runners.append(runner)
-            if used <= 0 or not runner.queue.total:
-                waiting.remove(runner)
-            free -= used
-        waiting = [runner for runner in self.runners if runner.queue.total]
-        least = min(map(_BUSY, waiting)) if waiting else 0
-        for runner in waiting:
-            # A worker that always has its next batch queued never frees its slot. Only the jobs
-            # that use the fewest slots may therefore queue ahead. The other jobs' workers then free
-            # their slots, which evens out the shares.
-            if runner.busy <= least:
-                _guarded(runner, runner.feed_ahead)
+            else:
+                waiting.remove(demand)
+                continue
+            party, cpus = demand.party, min(demand.needs.cpus, self.total)
+            free, room = free - cpus, room - demand.needs.memory_bytes
+            if demand.promised > promised:
+                self._promised[party] = self._promised.get(party, 0) + cpus
+            for name, turns in self._turns.items():
+                if amount := cpus if name == "cpus" else getattr(demand.needs, name):
+                    turns.took(party, amount)
+            if demand.promised >= demand.tasks:
+                waiting.remove(demand)
+        # A worker that always has its next batch queued never frees its slot, so workers may queue
+        # ahead only while no other tasks wait.
+        if len(waiting) == 1 and (runner_ahead := queued.get(waiting[0])):
+            _guarded(runner_ahead, runner_ahead.feed_ahead, waiting[0].needs)
+
+    def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
+        """Return a demand for each job that bids against the queued tasks of other jobs."""
+        parties = {demand.party for demand in queued}
+        found = {}
+        for party, bid in self.bids.items():
+            if not parties or party in parties:
+                bid.reset()
+            elif bid.is_open(now_s):
+                found[Demand(party, ONE_SLOT, self.total)] = bid
+        return found
+
+    def _advance(self, now_s: float, in_use: dict[Party, Resources], waiting: list[Demand]) -> None:
+        """Bring the orders of turns up to date."""
+        elapsed_s, self._shared_s = now_s - self._shared_s, now_s
+        parties = {party for party, used in in_use.items() if used.cpus or used.gpus}
+        is_alone = len(waiting) <= 1 and len(parties | {demand.party for demand in waiting}) <= 1
+        if is_alone and not (self._turns and self._turns["cpus"].has_rivals):
+            # One job has the machine to itself. Whoever comes next starts level with it.
+            self._turns = {}
+            return
+        self._turns = self._turns or {name: Turns() for name in COUNTED}
+        for name, turns in self._turns.items():
+            turns.advance(
+                elapsed_s,
+                {party: getattr(used, name) for party, used in in_use.items()},
+                [demand.party for demand in waiting if getattr(demand.needs, name)],
+            )
+
+    def _next(
+        self, waiting: list[Demand], queued: dict[Demand, Runner], free: int, room: int
+    ) -> Demand | None:
+        """Return the demand whose task gets some of the `free` slots next, or None if all wait.
+
+        `room` is the memory that is not yet given to a task.
+        """
+        fits: dict[str, Callable[[Demand], bool]] = {
+            "gpus": lambda demand: queued[demand].has_gpus_for(demand),
+            "memory_bytes": lambda demand: (
+                not self.memory_bytes or demand.needs.memory_bytes <= room
+            ),
+            "cpus": lambda demand: min(demand.needs.cpus, self.total) <= free,
+        }
+        for name in COUNTED:
+            rivals = [demand for demand in waiting if getattr(demand.needs, name)]
+            if not rivals:
+                continue
+            if name == "gpus":
+                rivals = [each for each in rivals if queued[each].keeps_gpus(each)] or rivals
+            if self._turns:
+                winner = self._turns[name].pick(rivals, fits[name])
+            else:
+                winner = rivals[0] if fits[name](rivals[0]) else None
+            waiting = [each for each in waiting if each is winner or not getattr(each.needs, name)]
+            self._is_holding_back = name == "cpus" and winner is None
+        return waiting[0] if waiting else None
 
     async def watch(self) -> None:
-        """Enforce time limits and stop idle workers, until cancelled."""
+        """Enforce the time limits of tasks and bids, and stop idle workers, until cancelled."""
         idle_checked_s = trio.current_time()
         while True:
             if self.timed.is_set():
                 await trio.sleep(TIMEOUT_CHECK_S)
                 timed = [_guarded(runner, runner.check_timeouts) for runner in self.runners]
-                if not any(timed):
+                ends_s = [bid.until_s for bid in self.bids.values() if bid.is_holding]
+                if ends_s and min(ends_s) <= trio.current_time():
+                    self.fill()
+                elif not ends_s and not any(timed):
                     self.timed = trio.Event()
             else:
                 with trio.move_on_after(IDLE_CHECK_S):
@@ -154,6 +267,9 @@ class Slots:
             if now_s - idle_checked_s >= IDLE_CHECK_S:
                 idle_checked_s = now_s
                 self._end_idle_workers(now_s)
+                # A bid opens without notice. This enters it into the order of turns even while
+                # only long tasks are running.
+                self.fill()
 
     def _end_idle_workers(self, now_s: float) -> None:
         # This loop is kept out of `watch`, which never returns. In `watch`, the loop variable would

@@ -16,6 +16,7 @@ runner's queue.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Protocol
 
@@ -28,9 +29,11 @@ from grid.storage.payload import Spool
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import SegmentStore
+from grid.worker.sharing.gpus import Lease
+from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.task_queue import TaskQueue
-from grid.worker.worker_handle import Bundle, WorkerHandle
+from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import Child, JobProcesses
@@ -54,6 +57,7 @@ class SupervisedRunner(Protocol):
     """The part of `TaskRunner` that its supervisor uses."""
 
     slots: Slots
+    party: Party
     scheduler: SchedulerLink
     queue: TaskQueue
     store: SegmentStore
@@ -77,8 +81,10 @@ class WorkerSupervisor:
     ) -> None:
         self.processes = processes
         self.workers: list[WorkerHandle] = []
-        self.starting = {False: 0, True: 0}
-        """The number of workers that are starting, without GPUs (False) and with GPUs (True)."""
+        self.starting: Counter[WorkerKind] = Counter()
+        """The number of workers of each kind that are starting."""
+        self.leases: list[Lease] = []
+        """The GPUs of the workers that are starting or have not exited yet."""
         self.reruns: list[TaskRange] = []
         """The tasks that have run out of memory. Each is waiting for a fresh worker."""
         self.was_tainted = False
@@ -95,17 +101,29 @@ class WorkerSupervisor:
 
     # ---- starting workers ----
 
-    def start_worker(self, gpu: bool = False, rerun: TaskRange | None = None) -> None:
-        """Start a worker in the background. If `rerun` is given, the worker runs that task
-        first.
+    def start_worker(self, kind: WorkerKind = PLAIN, rerun: TaskRange | None = None) -> bool:
+        """Start a worker in the background. If `rerun` is given, the worker runs that task first.
+
+        Return False if the worker can't start until other workers have given up their GPUs.
         """
-        self.starting[gpu] += 1
-        self._nursery.start_soon(self._run_worker, gpu, rerun)
+        lease = None
+        if kind.gpus:
+            lease = self._runner.slots.gpus.take(self._runner.party, kind.gpus, trio.current_time())
+            if lease is None:
+                return False
+            self.leases.append(lease)
+        self.starting[kind] += 1
+        self._nursery.start_soon(self._run_worker, kind, lease, rerun)
+        return True
 
     def _rerun_in_fresh_worker(self, worker: WorkerHandle, bundle: Bundle, index: int) -> None:
-        if bundle.dropped is None or not bundle.dropped.covers(index, index + 1):
+        if worker.lease is not None:
+            # A new worker can't have these GPUs before the old one has exited. The task waits for
+            # its turn in the queue, from which it normally goes to that new worker.
+            self._requeue(bundle, index, index + 1)
+        elif bundle.dropped is None or not bundle.dropped.covers(index, index + 1):
             self.reruns.append(work := TaskRange(bundle.stage, index, index + 1))
-            self.start_worker(worker.gpu, work)
+            self.start_worker(worker.kind, work)
 
     def _start_rerun(self, work: TaskRange | None, worker: WorkerHandle | None) -> None:
         # The task is missing from the list if it was dropped (cancelled, or finished elsewhere)
@@ -114,29 +132,39 @@ class WorkerSupervisor:
             self.reruns.remove(work)
             self._runner.rerun(work, worker)
 
-    async def _run_worker(self, gpu: bool, rerun: TaskRange | None) -> None:
+    async def _run_worker(
+        self, kind: WorkerKind, lease: Lease | None, rerun: TaskRange | None
+    ) -> None:
         """Start a worker and serve it until it exits. Give up after too many failed starts."""
         child: Child | None = None
         try:
-            start = self.processes.start_gpu_worker if gpu else self.processes.start_worker
-            child = await start()
+            child = await self.processes.start_worker(
+                kind.in_gpu_sandbox, lease.devices if lease else ()
+            )
         except WorkerStartError as error:
             self._start_failures += 1
             if self._start_failures > limits.RETRIES_LOST_MAX:
                 self._runner.give_up(error)
             await trio.sleep(limits.WORKER_RESTART_S)
         finally:
-            self.starting[gpu] -= 1
+            self.starting[kind] -= 1
         if child is None:
             self._start_rerun(rerun, None)
         else:
-            await self._serve_worker(child, gpu, rerun)
+            self._last_token += 1
+            await self._serve_worker(WorkerHandle(child, self._last_token, kind, lease), rerun)
+        # If this method is cancelled instead, the process may still be running. The lease then
+        # stays until the job's workspace has ended all of its processes.
+        if lease is not None:
+            self.leases.remove(lease)
+            self._runner.slots.gpus.release([lease])
         self._runner.slots.fill()
 
-    async def _serve_worker(self, child: Child, gpu: bool, rerun: TaskRange | None) -> None:
+    async def _serve_worker(self, worker: WorkerHandle, rerun: TaskRange | None) -> None:
         """Handle a worker's messages until its channel closes, then clean up after it."""
-        self._last_token += 1
-        worker = WorkerHandle(child, self._last_token, gpu)
+        child = worker.child
+        if worker.lease is not None:
+            worker.lease.worker = worker
         child.printed = self._runner.scheduler.printed
         self.workers.append(worker)
         self._start_rerun(rerun, worker)
@@ -275,6 +303,8 @@ class WorkerSupervisor:
         if final:
             worker.close(bundle)
         self.last_progress_s = trio.current_time()
+        if worker.lease is not None:
+            worker.lease.worked(self.last_progress_s)
 
     def _requeue(self, bundle: Bundle, lo: int, hi: int) -> None:
         """Queue the tasks [lo, hi) of a bundle again, except those that have been dropped."""

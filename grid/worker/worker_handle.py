@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -24,6 +24,7 @@ from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SharedFile, Spool
 from grid.worker.processes.channel import ChildGone
 from grid.worker.segment_store import HeldSegment, HeldStage
+from grid.worker.sharing.gpus import Lease
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
@@ -44,15 +45,29 @@ class Bundle(msgspec.Struct):
     """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
 
 
+class WorkerKind(NamedTuple):
+    """The properties of a worker that are fixed at its start, and that a task's needs decide."""
+
+    gpus: float = 0.0
+    """The number of GPUs that are leased to the worker."""
+    in_gpu_sandbox: bool = False
+    """True if the worker runs in the job's GPU sandbox. That sandbox is separate from the job's
+    ordinary one, and has access to the GPUs.
+    """
+
+
+PLAIN: Final = WorkerKind()
+
+
 class WorkerHandle:
     """A worker process of one job."""
 
-    def __init__(self, child: Child, token: int, gpu: bool = False) -> None:
+    def __init__(
+        self, child: Child, token: int, kind: WorkerKind = PLAIN, lease: Lease | None = None
+    ) -> None:
         self.child = child
-        self.gpu = gpu
-        """True if the worker runs in the job's GPU sandbox. That sandbox is separate from the job's
-        ordinary one, and has access to the GPUs.
-        """
+        self.kind = kind
+        self.lease = lease
         self.token = token
         """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
@@ -183,7 +198,7 @@ class WorkerHandle:
             # them. The copy is kept for later bundles from the same segment.
             body = held.body = spool.own(body)
         # The script's shared memory can't be opened from the GPU sandbox, so copy it to a file.
-        if self.gpu and isinstance(body.file, SharedFile):
+        if self.kind.in_gpu_sandbox and isinstance(body.file, SharedFile):
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False

@@ -48,6 +48,7 @@ from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.segments import Segment
+from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 
 if TYPE_CHECKING:
@@ -287,6 +288,7 @@ async def open_workspace(
             nursery,
             partial(fetch_segment, data),
             data.serve,
+            Party.of(job, spec),
         )
         runner.has_gpu_sandbox = (
             sandbox_spec is not None and sandbox_spec.sandbox.has_gpus and not sandbox_spec.gpu
@@ -303,6 +305,8 @@ async def open_workspace(
                 await processes.aclose()
             elif spare is not None:
                 spare.close()
+            if runner is not None:
+                services.slots.gpus.release(runner.supervisor.leases)
             if loans is not None:
                 await loans.aclose()
             data.close()

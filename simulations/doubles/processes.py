@@ -223,7 +223,7 @@ class SimProcesses:
         self._nursery = nursery
         self._closed = False
 
-    async def start_worker(self) -> SimChild:
+    async def start_worker(self, gpu=False, devices=()) -> SimChild:
         """See `JobProcesses.start_worker`."""
         return await self._start("worker", self._setup, -1, -1)
 

@@ -23,6 +23,7 @@ from grid.worker.runner import TaskRunner
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.segments import Segment
+from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.worker_handle import WorkerHandle
 
@@ -134,16 +135,18 @@ class FakeProcesses:
 
     def __init__(self) -> None:
         self.children: list[FakeChild] = []
+        self.devices: dict[FakeChild, tuple[str, ...]] = {}
         self.errors: list[Exception] = []
         self.gate: trio.Event | None = None
 
-    async def start_worker(self) -> Any:
+    async def start_worker(self, gpu: bool = False, devices: tuple[str, ...] = ()) -> Any:
         await trio.lowlevel.checkpoint()
         if self.gate is not None:
             await self.gate.wait()
         if self.errors:
             raise self.errors.pop(0)
         child = FakeChild()
+        self.devices[child] = devices
         self.children.append(child)
         return child
 
@@ -206,6 +209,7 @@ class Place:
         scheduler: SchedulerLink,
         slots: int | Slots = 1,
         options: StageOptions | None = None,
+        party: Party | None = None,
     ) -> None:
         self.slots = slots if isinstance(slots, Slots) else Slots(cast(Any, None), slots)
         self.processes = FakeProcesses()
@@ -213,7 +217,14 @@ class Place:
         self.spool = payloads.Spool(folder)
         processes = cast(Any, self.processes)
         self.runner = TaskRunner(
-            self.slots, processes, self.spool, scheduler, nursery, self.fetches, no_requests
+            self.slots,
+            processes,
+            self.spool,
+            scheduler,
+            nursery,
+            self.fetches,
+            no_requests,
+            party or Party(job=bytes(folder)),
         )
         self.slots.runners.append(self.runner)
         if options is not None:

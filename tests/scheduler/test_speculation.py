@@ -21,6 +21,7 @@ from grid.ipc.ranges import Range, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import PeerError
 from grid.protocol.messages import Claims, Drop, Give, Nothing, Steal
+from grid.protocol.resources import Resources
 from grid.scheduler.tasks.speculation import LATE_S, Arrival, Speculator
 from tests.doubles.fakes import JOB, FakeChild, FakeProcesses, FakeQueue
 from tests.doubles.material import LEADER
@@ -66,7 +67,7 @@ class Watched:
     def copies(
         self, peer: PeerId = C, slots: int = 1000, tags: tuple[str, ...] = ()
     ) -> list[TaskRange]:
-        return self.speculator.copies(peer, frozenset(tags), 0, slots)
+        return self.speculator.copies(peer, Resources(slots, tags=frozenset(tags)))
 
 
 Start = Callable[..., Watched]
@@ -378,7 +379,7 @@ class Processes(FakeProcesses):
         super().__init__()
         self._world, self._peer = world, peer
 
-    async def start_worker(self) -> Any:
+    async def start_worker(self, gpu=False, devices=()) -> Any:
         await trio.sleep(0.005)
         child = Worker(self._world, self._peer)
         self._world.nursery.start_soon(child.work)

@@ -146,7 +146,7 @@ async def test_as_many_workers_as_tasks_and_slots_start_at_once(make: Make) -> N
     place.hold(0, 3)
     place.runner.push([TaskRange(0, 0, 3)])
     await settle()
-    assert place.runner.supervisor.starting == {False: 3, True: 0}
+    assert place.runner.supervisor.starting.total() == 3
     place.processes.gate.set()
     await settle()
     assert sorted(run.lo for child in place.children for run in child.runs) == [0, 1, 2]
@@ -182,8 +182,10 @@ async def test_tasks_run_beside_each_other_only_where_memory_is_for_them(make: M
 async def test_task_that_needs_more_memory_than_the_peer_has_is_left_for_others(make: Make) -> None:
     place = make(slots=2, memory_bytes=9 << 30)
     place.slots.memory_bytes = 8 << 30
-    await started(place, 4)
-    assert place.runner.busy == 0
+    place.hold(0, 4)
+    place.runner.push([TaskRange(0, 0, 4)])
+    await settle()
+    assert place.children == []
     assert place.runner.queue.total == 4
 
 

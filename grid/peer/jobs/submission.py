@@ -246,6 +246,8 @@ class Submissions:
             needs=tuple(
                 sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))
             ),
+            priority=int(options.get("priority") or 0),
+            gpus=float(options.get("gpus") or 0),
         )
         return spec, blobs
 

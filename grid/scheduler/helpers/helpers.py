@@ -257,9 +257,7 @@ class Helpers:
             found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
             if found is not None:
                 return found
-        copies = self._speculator.copies(
-            thief, frozenset(steal.tags), steal.memory_bytes, steal.slots
-        )
+        copies = self._speculator.copies(thief, steal.offer)
         return await self.granter.give(thief, steal, copies) if copies else None
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
@@ -431,11 +429,10 @@ class Helpers:
         if (
             self._speculator.late
             and runner.has_no_backlog
-            and slots.free > 0
-            and not slots.draining
+            and (spare := slots.open_to(runner.party)) > 0
         ):
             for work in self._speculator.copies(
-                self.scheduler.me, slots.tags, slots.memory_bytes, slots.free
+                self.scheduler.me, slots.offer._replace(cpus=spare)
             ):
                 self.scheduler.run_again(work)
 

@@ -141,7 +141,7 @@ class Placement:
         stay_s = 0.0
         for stage in filter(queue.count, self.locality.stages()):
             known = self._runner.store.stages[stage]
-            if works or not known.options.fits(frozenset(steal.tags), steal.memory_bytes):
+            if works or not steal.offer.covers(known.needs):
                 continue
             each = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
             count = max(1, int(min(steal.slots * max(1.0, each), queue.count(stage) / 2)))
@@ -157,13 +157,12 @@ class Placement:
 
     def _choose(self, peer: PeerId, stage: int, queued: RangeSet, count: int) -> Choice | None:
         known, own = self._runner.store.stages[stage], self._runner.slots
-        fits = known.options.fits
         able = {
             each: steal.slots
             for each, steal in self.asked.items()
-            if fits(frozenset(steal.tags), steal.memory_bytes)
+            if steal.offer.covers(known.needs)
         }
-        if own.total and not own.draining and fits(own.tags, own.memory_bytes):
+        if own.total and not own.draining and own.offer.covers(known.needs):
             able[self._scheduler.me] = own.total
         rounds = (queued.count - 1) // max(1, sum(able.values()) - able.get(peer, 0))
         wait_s = rounds * self._task_s(stage)

@@ -27,6 +27,7 @@ from grid.protocol.messages import Give, GrantTaken, Message, Steal
 from grid.protocol.signed import check_grant
 from grid.scheduler.tasks.dispatcher import Dispatcher
 from grid.transport.errors import TransportError
+from grid.worker.sharing.bids import Bid
 
 if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
@@ -54,6 +55,9 @@ class Reclaimer:
         self._outgoing = outgoing
         self._request = request
         self._wake = trio.lowlevel.ParkingLot()
+        self._is_pausing = False
+        self._bid = Bid(scheduler.runner.party, lambda: not self._is_pausing and self._is_short())
+        """The job's claim to its share of this machine while other jobs keep all slots busy."""
 
     def look(self) -> None:
         """Wake `run` if the leader has idle slots. Call this whenever a slot may have become
@@ -62,16 +66,25 @@ class Reclaimer:
         if self._wanting():
             self._wake.unpark_all()
 
-    def _wanting(self) -> bool:
+    def _is_short(self) -> bool:
+        """Return True if no task waits here, although other peers have unfinished ones."""
         runner = self._scheduler.runner
-        slots = runner.slots
-        # If the local workers already have all unfinished tasks, there is nothing to take back.
-        if self._scheduler.unsettled <= runner.assigned_tasks:
-            return False
-        return not slots.draining and runner.has_no_backlog and slots.free > 0
+        return runner.has_no_backlog and self._scheduler.unsettled > runner.assigned_tasks
+
+    def _wanting(self) -> bool:
+        return self._is_short() and self._scheduler.runner.slots.open_to(self._bid.party) > 0
 
     async def run(self) -> None:
-        """Ask helpers for tasks whenever the leader has idle slots, until cancelled."""
+        """Ask helpers for tasks whenever the leader has slots for them, until cancelled."""
+        bids, party = self._scheduler.runner.slots.bids, self._bid.party
+        bids[party] = self._bid
+        try:
+            await self._reclaim()
+        finally:
+            if bids.get(party) is self._bid:
+                del bids[party]
+
+    async def _reclaim(self) -> None:
         backoff_s = limits.STEAL_BACKOFF_S
         while True:
             if not self._wanting():
@@ -81,8 +94,12 @@ class Reclaimer:
             if await self._ask_one():
                 backoff_s = limits.STEAL_BACKOFF_S
                 continue
+            self._is_pausing = True
+            if self._bid.is_holding:
+                self._scheduler.runner.slots.fill()
             with trio.move_on_after(backoff_s):
                 await self._wake.park()
+            self._is_pausing = False
             backoff_s = min(2 * backoff_s, limits.STEAL_BACKOFF_S_MAX)
 
     async def _ask_one(self) -> bool:
@@ -91,16 +108,8 @@ class Reclaimer:
         for victim in self._busiest(me)[:1]:
             stages = ((0, self._scheduler.ledger.next_stage),)
             slots = self._scheduler.runner.slots
-            tags, memory_bytes = tuple(sorted(slots.tags)), slots.memory_bytes
-            steal = Steal(
-                self._scheduler.job,
-                self._epoch,
-                slots.free,
-                tags,
-                stages,
-                bare=True,
-                memory_bytes=memory_bytes,
-            )
+            offer = slots.offer._replace(cpus=slots.open_to(self._bid.party))
+            steal = Steal.of(self._scheduler.job, self._epoch, offer, stages, bare=True)
             try:
                 answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
                 return isinstance(answer, Give) and self._take(victim, answer)

@@ -33,6 +33,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
+from grid.protocol.resources import Resources
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger
@@ -122,6 +123,9 @@ class Speculator:
             index: max(LATE_S, SLOWNESS * self._duration_s(index)) for index in self._durations
         }
         holdings = [(peer, self._claims.table(peer)) for peer in self._claims.peers()]
+        # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
+        # queued, and idle peers are referred to it to take them over.
+        holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
         late: list[tuple[float, PeerId, TaskRange]] = []
@@ -226,15 +230,13 @@ class Speculator:
                     seen[index].add(*part)
         return never
 
-    def copies(
-        self, peer: PeerId, tags: frozenset[str], memory_bytes: int, slots: int
-    ) -> list[TaskRange]:
+    def copies(self, peer: PeerId, offer: Resources) -> list[TaskRange]:
         """Remove and return late tasks for an idle peer to copy.
 
-        The peer has `slots` idle slots, and only gets tasks that fit its `tags` and `memory_bytes`.
+        The peer has `offer.cpus` idle slots, and only gets tasks whose needs its offer covers.
         Each slot gets one task, or as many short tasks as it can run in two heartbeats.
         """
-        free = float(slots)
+        free = float(offer.cpus)
         found: list[TaskRange] = []
         for waiting in (self._slow, self._late) if peer == self._me else (self._late,):
             rest: list[tuple[float, PeerId, TaskRange]] = []
@@ -243,7 +245,7 @@ class Speculator:
                 if (
                     free > 0
                     and holder != peer
-                    and self._ledger.stage(index).options.fits(tags, memory_bytes)
+                    and offer.covers(self._ledger.stage(index).options.needs)
                 ):
                     per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                     cut = min(hi, lo + max(1, int(free * per_slot)))

@@ -127,7 +127,7 @@ class Assignment:
                 source.remove(*works[-1])
                 free -= works[-1].size / per_slot
         if not works:
-            late = speculator.copies(peer, frozenset(steal.tags), steal.memory_bytes, steal.slots)
+            late = speculator.copies(peer, steal.offer)
             late = [work for work in late if self._room(peer, work.stage, steal.slots)]
             works = [
                 TaskRange(stage, *part)
@@ -155,9 +155,7 @@ class Assignment:
     def _new(self, peer: PeerId, steal: Steal) -> Iterator[tuple[TaskQueue, TaskRange]]:
         """Yield the ranges of new tasks that the peer may start, each with its queue."""
         for stage in self._queue.stages():
-            if self._scheduler.ledger.stage(stage).options.fits(
-                frozenset(steal.tags), steal.memory_bytes
-            ):
+            if steal.offer.covers(self._scheduler.ledger.stage(stage).options.needs):
                 ahead = AHEAD_TASKS_MAX - self._scheduler.claims.total(peer)
                 count = min(
                     self._room(peer, stage, steal.slots), ahead, (self._queue.count(stage) + 1) // 2

@@ -145,14 +145,10 @@ class Verifier:
 
     def conditions(self, stage: StageState) -> Conditions:
         """Return the peers that can run the stage at the moment, and how long its tasks take."""
-        scheduler, fits, now_s = self._scheduler, stage.options.fits, trio.current_time()
-        peers = [
-            peer
-            for peer, steal in self._helpers.items()
-            if fits(frozenset(steal.tags), steal.memory_bytes)
-        ]
+        scheduler, needs, now_s = self._scheduler, stage.options.needs, trio.current_time()
+        peers = [peer for peer, steal in self._helpers.items() if steal.offer.covers(needs)]
         slots = scheduler.runner.slots
-        if slots.total and not slots.draining and fits(slots.tags, slots.memory_bytes):
+        if slots.total and not slots.draining and slots.offer.covers(needs):
             peers.append(scheduler.me)
         task_s = self._speculator.typical_s(stage.index)
         able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}

@@ -307,13 +307,17 @@ class JobProcesses:
         """
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
-    async def start_worker(self) -> Child:
-        """Fork a worker, and return it once it is ready. Raises WorkerStartError."""
-        return await self._start("worker", self._setup, {}, self._memory_bytes_max)
+    async def start_worker(self, gpu: bool = False, devices: tuple[str, ...] = ()) -> Child:
+        """Fork a worker, and return it once it is ready. Raises WorkerStartError.
 
-    async def start_gpu_worker(self) -> Child:
-        """Fork a worker that can use the GPUs. The first call starts the GPU sandbox."""
-        return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu=True)
+        `gpu` selects the job's GPU sandbox, which starts with its first worker. If `devices` are
+        given, the worker's tasks see only those GPUs.
+        """
+        setup = self._setup
+        if devices:
+            env = setup.env | {"CUDA_VISIBLE_DEVICES": ",".join(devices)}
+            setup = msgspec.structs.replace(setup, env=env)
+        return await self._start("worker", setup, {}, self._memory_bytes_max, gpu)
 
     async def start_driver(
         self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int

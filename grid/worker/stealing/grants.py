@@ -213,7 +213,7 @@ class Granter:
         downloading.
         """
         runner, stages = self._runner, self._runner.store.stages
-        tags = frozenset(steal.tags)
+        offer = steal.offer
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 
         def seconds_of(stage: int) -> float | None:
@@ -221,7 +221,7 @@ class Granter:
             them.
             """
             known = stages[stage]
-            if not known.options.fits(tags, steal.memory_bytes) or known.function.body is None:
+            if not offer.covers(known.needs) or known.function.body is None:
                 return None
             if trio.current_time() < known.stays_until_s:
                 return None

@@ -9,7 +9,9 @@ announcements. When it has free slots (units of capacity), it sends a `Steal` re
 leader. The answer is either a grant, which is a signed list of tasks, or `Nothing`. A leader that
 has nothing left names other peers that may still have queued tasks, and the peer asks those next. A
 peer sends its next request shortly before its queue runs dry. That way it stays busy while it waits
-for the answer. A faster peer empties its queue sooner, so it asks more often and gets more tasks.
+for the answer. A faster peer empties its queue sooner, so it asks more often and gets more tasks. A
+peer whose slots are all busy asks for another job's tasks when that job's turn has come (see
+`grid.worker.sharing.bids`).
 
 **The invariant.** A helper (a peer that runs tasks for another leader) keeps a grant only if it is
 ready to run the tasks. Preparing the job's workspace, meaning its code, packages and processes, can
@@ -69,6 +71,8 @@ from grid.protocol.signed import Signed, check_grant
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
 from grid.worker.processes.watch import LimitError
+from grid.worker.sharing.bids import Bid
+from grid.worker.sharing.turns import Party
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from grid.worker.stealing.steal_policy import Ask, StealPolicy
 from grid.worker.workspace import Services, open_workspace
@@ -176,6 +180,8 @@ class Helper:
         """
         self._rng = rng
         self._policy = StealPolicy(rng)
+        self._bids: dict[JobId, Bid] = {}
+        """A bid for slots for each job that the policy knows."""
         self._wake = trio.lowlevel.ParkingLot()
         services.slots.on_free.append(self._slots_free)
 
@@ -198,6 +204,11 @@ class Helper:
         if helped is not None:
             helped.follow(entry)
         self._policy.job_known(job, entry.leader, entry.announcement.work, trio.current_time())
+        if job not in self._bids:
+            bid = Bid(
+                Party.of(job, entry.spec), lambda: self._policy.is_due(job, trio.current_time())
+            )
+            self._bids[job] = self._services.slots.bids[bid.party] = bid
         self._wake.unpark_all()
 
     def needed(self, peer: PeerId, message: Needs) -> None:
@@ -231,7 +242,7 @@ class Helper:
     def over(self, job: JobId) -> None:
         """Stop helping with a job, and close its workspace."""
         self._retired.discard(job)
-        self._policy.job_gone(job)
+        self._stop_asking(job)
         helped = self.jobs.get(job)
         if helped is not None:
             helped.scope.cancel()
@@ -264,7 +275,7 @@ class Helper:
     def retire(self, job: JobId) -> None:
         """Stop asking for a job's tasks until `resume`, because this peer is about to lead it."""
         self._retired.add(job)
-        self._policy.job_gone(job)
+        self._stop_asking(job)
 
     async def hand_over(self, job: JobId) -> list[Message]:
         """Stop helping with a job that this peer will lead, and return its unacknowledged work.
@@ -297,17 +308,27 @@ class Helper:
         if self._policy.jobs():
             self._wake.unpark_all()
 
+    def _stop_asking(self, job: JobId) -> None:
+        self._policy.job_gone(job)
+        if bid := self._bids.pop(job, None):
+            slots = self._services.slots
+            if slots.bids.get(bid.party) is bid:
+                del slots.bids[bid.party]
+            if bid.is_holding:
+                slots.fill()
+
     def _wanted(self, job: JobId) -> int:
         """Return the number of slots for which to request tasks of this job, or 0 to not ask."""
         slots = self._services.slots
         if slots.draining or slots.total == 0:
             return 0
+        wanted = slots.open_to(self._bids[job].party)
         helped = self.jobs.get(job)
-        if helped is not None and helped.remote is not None:
-            low = helped.remote.runner.remaining_s() < limits.STEAL_LOW_WATER_S * slots.total
-            return slots.total if low else 0
-        queued = sum(min(runner.queue.total, slots.total) for runner in slots.runners)
-        return max(0, slots.free - queued)
+        if helped is None or helped.remote is None:
+            return wanted
+        runner = helped.remote.runner
+        wanted += runner.busy
+        return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
 
     async def run(self) -> None:
         """Ask for work whenever this peer has spare capacity, until cancelled."""
@@ -351,6 +372,8 @@ class Helper:
                 self._policy.granted(ask.job, now_s)
             else:
                 self._policy.refused(ask.job, answer.hints, now_s, answer.parked)
+            if (bid := self._bids.get(ask.job)) and bid.is_holding:
+                self._services.slots.fill()
             self._wake.unpark_all()
 
     async def _steal(self, ask: Ask) -> _Answer:
@@ -362,17 +385,14 @@ class Helper:
         if trio.current_time() - entry.heard_s > limits.JOB_FORGET_S:
             # The leader has been silent for too long, so stop asking for the job's tasks. The
             # requests resume when the leader announces the job again.
-            self._policy.job_gone(ask.job)
+            self._stop_asking(ask.job)
             return _Answer()
         helped = self.jobs.get(ask.job)
         if helped is not None and helped.remote is not None:
             steal = helped.remote.ask(ask.slots)
         else:
-            slots = self._services.slots
-            tags = tuple(sorted(slots.tags))
-            steal = Steal(
-                ask.job, entry.announcement.epoch, ask.slots, tags, memory_bytes=slots.memory_bytes
-            )
+            offer = self._services.slots.offer._replace(cpus=ask.slots)
+            steal = Steal.of(ask.job, entry.announcement.epoch, offer)
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks that need features which this peer lacks. Such a
@@ -414,6 +434,10 @@ class Helper:
         if helped.remote is None or helped.leaving.is_set() or self.jobs.get(ask.job) is not helped:
             self._decline(ask, answer, steal.epoch)
             await self._until_ready(ask.job, helped)
+            # The job does have tasks, so it should not be made to pause like one that has none.
+            if bid := self._bids.get(ask.job):
+                bid.reset()
+                self._services.slots.fill()
             return _Answer()
         try:
             await helped.remote.take(ask.victim, answer)
@@ -479,7 +503,7 @@ class Helper:
                 while len(self.unfit) > limits.JOBS_KNOWN_MAX:
                     self._unfit_reported_to.pop(next(iter(self.unfit)), None)
                     self.unfit.pop(next(iter(self.unfit)))
-                self._policy.job_gone(job)
+                self._stop_asking(job)
                 self._report_unfit(job, entry)
         finally:
             helped.ready.set()
@@ -595,7 +619,7 @@ class Helper:
             if entry is None or not entry.live:
                 return
             if trio.current_time() - max(remote.heard_s, entry.heard_s) > limits.JOB_FORGET_S:
-                self._policy.job_gone(job)
+                self._stop_asking(job)
                 return
 
 

@@ -194,15 +194,8 @@ class RemoteScheduler:
     def ask(self, slots: int) -> Steal:
         """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
         known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
-        own = self.runner.slots
-        return Steal(
-            self.job,
-            self.epoch,
-            slots,
-            tuple(sorted(own.tags)),
-            tuple(known)[:64],
-            memory_bytes=own.memory_bytes,
-        )
+        offer = self.runner.slots.offer._replace(cpus=slots)
+        return Steal.of(self.job, self.epoch, offer, tuple(known)[:64])
 
     async def take(self, granter: PeerId, give: Give) -> int:
         """Queue the tasks of a grant, acknowledge it, and return the number of tasks in it.
@@ -449,8 +442,8 @@ class RemoteScheduler:
             self._data.fetched[: limits.HAVE_MAX],
             self._data.fetched[limits.HAVE_MAX :],
         )
-        slots = self.runner.slots
-        self._post(Claims(self.job, self.epoch, held, slots.total, slots.busy, tuple(have)))
+        runner = self.runner
+        self._post(Claims(self.job, self.epoch, held, runner.width, runner.slots.busy, tuple(have)))
 
     def _send_prints(self) -> None:
         """Send the tasks' printed output. Call this before sending their results, because the last

@@ -81,6 +81,11 @@ class StealPolicy:
         elif work:
             self._reset_backoff(source, now_s)
 
+    def is_due(self, job: JobId, now_s: float) -> bool:
+        """Return True if a request for the job's tasks is in flight, or may be sent now."""
+        source = self._sources.get(job)
+        return source is not None and (source.asking or source.not_before_s <= now_s)
+
     def job_gone(self, job: JobId) -> None:
         """Stop asking for a job's tasks, because the job has ended or can't run here."""
         self._sources.pop(job, None)

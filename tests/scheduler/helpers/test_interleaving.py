@@ -93,7 +93,7 @@ class Processes(FakeProcesses):
         super().__init__()
         self._nursery, self._rng, self._dies = nursery, rng, dies
 
-    async def start_worker(self) -> Any:
+    async def start_worker(self, gpu=False, devices=()) -> Any:
         await trio.sleep(0.01)
         child = Worker(self._rng, self._dies)
         self._nursery.start_soon(child.work)

@@ -103,7 +103,7 @@ class Processes(FakeProcesses):
         super().__init__()
         self._world, self._nursery = world, nursery
 
-    async def start_worker(self) -> Any:
+    async def start_worker(self, gpu=False, devices=()) -> Any:
         await trio.sleep(0.01)
         child = Worker(self._world)
         self._nursery.start_soon(child.work)

@@ -1,0 +1,46 @@
+"""Describes cores, memory, GPUs and tags, both as a task needs them and as a machine offers them.
+
+The messages that carry these amounts have fixed layouts, because other releases read them. Each
+converts to `Resources`, and all decisions are made on that type.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+GPUS_MAX: Final = 64
+"""The most GPUs that a machine may offer, or that a task may ask for."""
+Gpus: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=GPUS_MAX)]
+"""A number of GPUs, as it is sent and stored. An amount below 1 is a part of one device."""
+Lack: TypeAlias = Literal["tags", "gpus", "memory"]
+
+
+class Resources(NamedTuple):
+    """The resources that one task needs, that a job's tasks are using, or that a machine offers."""
+
+    cpus: int = 1
+    """The number of slots. By default, a machine has one slot for each core."""
+    memory_bytes: int = 0
+    """Zero means that a task declares no memory, or that a machine sets no limit."""
+    gpus: float = 0.0
+    tags: frozenset[str] = frozenset()
+    """Labels of machines. Tags are not counted: any number of tasks may use one at a time."""
+
+    def lacks(self, needs: Resources) -> Lack | None:
+        """Return what a machine with this offer lacks for a task, or None if it can run the task.
+
+        Cores are never lacking. A task that asks for more than the machine has takes all of them.
+        """
+        if not self.tags.issuperset(needs.tags):
+            return "tags"
+        if needs.gpus > self.gpus:
+            return "gpus"
+        if 0 < self.memory_bytes < needs.memory_bytes:
+            return "memory"
+        return None
+
+    def covers(self, needs: Resources) -> bool:
+        """Return True if a machine with this offer can run a task with these needs."""
+        return self.lacks(needs) is None

@@ -1,0 +1,8 @@
+"""The rules by which `grid.worker.slots` divides this machine among owners and their jobs.
+
+None of these files does I/O or reads a clock.
+
+- `turns.py` decides whose task gets a resource next. Start here.
+- `bids.py` lets a job take its turn although its tasks are still on another machine.
+- `gpus.py` assigns GPUs, whole or in parts, to worker processes.
+"""
