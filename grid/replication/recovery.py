@@ -14,8 +14,8 @@ meet, `branch_choice.py` ends one of them.
 
 The invariant: a replica opens a branch only if it hears from no leader and cannot reach a majority.
 Silence while the machine was suspended says nothing about the leader, so the wait starts again when
-the machine wakes up. A job with the `strict` option never branches, and waits for its majority
-instead.
+the machine wakes up. A job with the `strict` option waits for its majority instead, unless it or
+its missing replicas belong to revoked machines (see `survey.judge`).
 
 For example, a job has replicas on A, B and C, and A and B lose power. After `RECOVERY_S` (six
 seconds), C's survey gets no answer, so C opens a branch and restarts the script from its own log.
@@ -222,7 +222,9 @@ class QuorumRecovery:
             return
         raft_log = replica.raft.log
         end = raft_log.last_term, raft_log.last_index
-        verdict = judge(replica.node, end, raft_log.config, answers, replica.spec.options.strict)
+        # The job of a revoked submitter needs a leader only in order to be cancelled.
+        strict = replica.spec.options.strict and not replica.is_submitter_revoked
+        verdict = judge(replica.node, end, raft_log.config, answers, strict, replica.revoked())
         self.waiting = _waiting_message(replica, verdict)
         log.debug(
             "job %s has no leader (recovery step: %s): %s",
@@ -311,9 +313,14 @@ def standing(replica: Replica, knowledge: Knowledge) -> Standing:
 def _waiting_message(replica: Replica, verdict: Verdict) -> str:
     """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
-    names = ", ".join(sorted(node.peer.hex()[:8] for node in verdict.missing))
+    revoked = replica.revoked()
+    names = ", ".join(
+        sorted("revoked" if n.peer in revoked else n.peer.hex()[:8] for n in verdict.missing)
+    )
     # `what` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
+        case Step.STRICT if 2 * sum(node.peer in revoked for node in voters) > len(voters):
+            what = "a strict job can't continue without them, so submit it again"
         case Step.STRICT:
             what = "a strict job waits for a majority of them"
         case Step.FOLLOW:

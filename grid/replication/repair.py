@@ -15,7 +15,7 @@ Replacing lost members:
   voters needs three votes, but a group of three needs only two.
 - If a peer announces that it is leaving, it is removed from the group at once. Unlike a silent
   peer, it can't be continuing the job on the other side of a network partition. The group can
-  therefore safely shrink.
+  therefore safely shrink. A revoked peer is removed at once too, because it will never return.
 
 Meeting the job's requirements:
 
@@ -33,14 +33,15 @@ Confirming and ending:
 - If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
   back the job's output at first. The output is released when the leader confirms the branch. The
   leader does so once most of the old voters have joined, or after a waiting time that is set by the
-  job's option `alone_after_s`.
+  job's option `alone_after_s`. It doesn't wait if the job's submitter was revoked, because the
+  branch then has nothing left to do but to record that the job is cancelled.
 - When the job's outcome is in the log, the leader waits up to `FAREWELL_S` for all members to store
   the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -103,14 +104,7 @@ ORPHAN_S: Final = 60.0
 class GroupRepair:
     """The maintenance task of one replica. It changes the group only while the replica leads."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        clock: Callable[[], float],
-        client: ReplicaClient,
-        revoked: Callable[[], Iterable[bytes]],
-    ) -> None:
-        self._revoked = revoked
+    def __init__(self, replica: Replica, clock: Callable[[], float], client: ReplicaClient) -> None:
         self._replica = replica
         self._clock = clock
         self._client = client
@@ -151,12 +145,13 @@ class GroupRepair:
                 self._replacing_since_s = self._dropped = None
 
     def _confirm(self, provisional: Provisional) -> None:
-        """Confirm the branch if most of the old voters have joined, or if it has waited long
-        enough.
+        """Confirm the branch if most of the old voters have joined, if it has waited long enough,
+        or if the job's submitter was revoked.
         """
         replica = self._replica
         if replica.leads() and (
-            provisional.met(replica.voters, self._revoked())
+            provisional.met(replica.voters, replica.revoked())
+            or replica.is_submitter_revoked
             or self._alone_s >= replica.spec.options.alone_after_s
         ):
             with suppress(NotLeadingError):
@@ -253,8 +248,11 @@ class GroupRepair:
         """The number of voters that the job's options ask for."""
         return max(1, self._replica.spec.options.replicas)
 
+    def _has_left(self, node: NodeId) -> bool:
+        return self._client.has_left(PeerId(node.peer)) or node.peer in self._replica.revoked()
+
     def _is_lost(self, node: NodeId) -> bool:
-        if self._client.has_left(PeerId(node.peer)):
+        if self._has_left(node):
             return True
         progress = self._replica.raft.progress.get(node)
         silent_s = self._clock() - progress.contact_s if progress is not None else 0.0
@@ -265,18 +263,14 @@ class GroupRepair:
 
         A learner is always removed. A voter is removed in any of these cases:
 
-        - Its peer has left the grid.
+        - Its peer has left the grid, or was revoked.
         - Its peer is connected, although its replica is silent.
         - Another peer can replace it.
         - Without the silent members, a majority would need fewer votes.
         """
         connected = self._client.ages()
         for node in silent:
-            if (
-                node in config.learners
-                or PeerId(node.peer) in connected
-                or self._client.has_left(PeerId(node.peer))
-            ):
+            if node in config.learners or PeerId(node.peer) in connected or self._has_left(node):
                 return node
         smaller = (len(config.voters) - len(silent)) // 2 + 1 < config.quorum
         return silent[0] if silent and (smaller or self._newcomers()) else None

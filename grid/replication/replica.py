@@ -22,7 +22,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -30,7 +30,7 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_id
 from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.codec import CodecError
@@ -137,6 +137,7 @@ class Replica:
         enlister: PeerId | None = None,
         key: bytes = b"",
         needs: NeedTable | None = None,
+        revoked: Callable[[], Collection[bytes]] = tuple,
     ) -> None:
         """Build a replica from its `journal`, which is its log on disk.
 
@@ -155,6 +156,8 @@ class Replica:
         self.spec = spec
         self.key = key
         self.needs = needs or NeedTable()
+        self.revoked = revoked
+        """A function that returns the peers whose membership of the grid was revoked."""
         self.job_state = JobState()
         self.proof = LeaderProof()
         """The voters' signatures, which convince peers outside the group that this replica
@@ -250,6 +253,11 @@ class Replica:
     def leader(self) -> PeerId | None:
         """The peer that leads the current term, if known."""
         return PeerId(self.raft.leader.peer) if self.raft.leader is not None else None
+
+    @property
+    def is_submitter_revoked(self) -> bool:
+        """True if the job's submitter was revoked, so that any leader will only cancel the job."""
+        return peer_id(self.spec.submitter) in self.revoked()
 
     @property
     def voters(self) -> tuple[PeerId, ...]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -126,7 +126,7 @@ class Admission:
     """A function that returns whether a peer has announced that it is leaving the grid."""
     runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
     """A function that returns whether a peer is allowed to run a job."""
-    revoked: Callable[[], Iterable[bytes]] = tuple
+    revoked: Callable[[], Collection[bytes]] = tuple
     """A function that returns the peers whose membership of the grid was revoked."""
     needs: NeedTable | None = None
     """The table of the features that each job requires of its peers."""
@@ -273,6 +273,7 @@ class ReplicaManager:
                 enlister=enlister,
                 key=self._key(journal.info),
                 needs=self._needs,
+                revoked=self._admission.revoked,
             )
         except (InvariantError, CodecError, RefusedError) as error:
             await journal.close()
@@ -291,7 +292,7 @@ class ReplicaManager:
 
     async def _run(self, replica: Replica, loaded: bool) -> None:
         """Run a replica and its maintenance tasks until it ends, and then clean up."""
-        repair = GroupRepair(replica, self._clock, self._client, self._admission.revoked)
+        repair = GroupRepair(replica, self._clock, self._client)
         recovery = QuorumRecovery(
             replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded
         )

@@ -29,7 +29,7 @@ for the catalogue of file names.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -98,11 +98,15 @@ def judge(
     config: Config,
     answers: Mapping[NodeId, Surveyed],
     strict: bool,
+    revoked: Collection[bytes] = (),
 ) -> Verdict:
     """Apply `decide` to a job's group, given the `answers` of the other members.
 
     `log_end` is the term and index of this member's last entry. No branch is opened if any member
     reports that the job has ended. The submitter can also forbid branches with the `strict` option.
+
+    A strict job still gets a branch if all missing voters are on `revoked` peers, and are only half
+    of the group. They will never return, and they can't have committed anything on their own.
     """
     # An incarnation is a random number that identifies one stored copy of the log. A peer that
     # answers with a different incarnation has lost its copy, so it doesn't count as a survivor.
@@ -115,6 +119,8 @@ def judge(
     verdict = decide(me, config.voters, log_ends | {me: log_end}, has_leader, break_tie=min)
     if any(answer.final for answer in answers.values()):
         return replace(verdict, step=Step.FINAL)
-    if strict and verdict.step is not Step.WAIT:
+    only_revoked = all(node.peer in revoked for node in verdict.missing)
+    is_sole_history = only_revoked and 2 * len(verdict.missing) <= len(config.voters)
+    if strict and verdict.step is not Step.WAIT and not is_sole_history:
         return replace(verdict, step=Step.STRICT)
     return verdict

@@ -55,7 +55,8 @@ def why_held(
     if lead.replica is None or provisional is None:
         return ""
     old = dict.fromkeys(peer for group in provisional.groups for peer in group)
-    missing = [PeerId(peer) for peer in old if peer not in lead.replica.voters]
+    not_awaited = {*lead.replica.voters, *lead.replica.revoked()}
+    missing = [PeerId(peer) for peer in old if peer not in not_awaited]
     who = (
         names(missing[:NAMED_MAX])
         if 0 < len(missing) <= NAMED_MAX
