@@ -23,7 +23,7 @@ from cli.display.progress import Prints, Progress
 from cli.display.text import short
 from cli.errors import GRID_FAILED, Failure
 from cli.interrupts import handled
-from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer, Stream
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer, NotAMember, Stream
 from grid.protocol.transcript import Transcript
 
 RECONNECT_S = 15.0
@@ -131,6 +131,8 @@ class Follower:
                 return self.client.stream(
                     "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
                 )
+            except NotAMember:
+                raise
             except (NoPeer, ConnectionLost):
                 if time.monotonic() > deadline:
                     raise self._lost() from None

@@ -87,6 +87,16 @@ DISPLACED_TEXT = (
 )
 
 
+class NotAMember(NoPeer):
+    """The peer has stopped because its membership has ended, so restarting it would not help."""
+
+
+def _check_membership(home: str | os.PathLike[str]) -> None:
+    """Raise NotAMember if the home has the marker file `OUT`."""
+    with contextlib.suppress(FileNotFoundError):
+        raise NotAMember(Path(home, OUT).read_text(encoding="utf-8"), OUT_HINT) from None
+
+
 class ConnectionLost(ControlError):
     """The connection to the peer ended, or became unusable, before the peer answered."""
 
@@ -154,7 +164,8 @@ def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContext
 class Client:
     """A connection to the control socket of this machine's peer."""
 
-    def __init__(self, connection: socket.socket) -> None:
+    def __init__(self, connection: socket.socket, home: str | os.PathLike[str]) -> None:
+        self._home = home
         self._socket = connection
         self._channel = Channel(connection, from_peer_decoder)
         self._last_id = 0
@@ -182,9 +193,7 @@ class Client:
             connection.close()
             known = os.path.exists(os.path.join(os.fspath(home), "membership"))
             if known:
-                if os.path.exists(out := os.path.join(home, OUT)):
-                    with open(out, encoding="utf-8") as why:
-                        raise NoPeer(why.read(), OUT_HINT) from None
+                _check_membership(home)
                 if os.path.exists(os.path.join(home, DISPLACED)):
                     raise NoPeer(*DISPLACED_TEXT) from None
                 raise NoPeer(
@@ -195,7 +204,7 @@ class Client:
                 "to start a grid: grid join. To join one: grid join - <<<INVITE",
             ) from None
         connection.settimeout(None)
-        return cls(connection)
+        return cls(connection, home)
 
     def call(self, method: str, /, **params: Any) -> Any:
         """Send a request and return its result, ignoring any events. Raises ControlError."""
@@ -278,10 +287,11 @@ class Client:
             self._channel.send(request)
 
     def receive(self) -> tuple[Any, bytearray]:
-        """Return the next message and its body. Raises ConnectionLost."""
+        """Return the next message and its body. Raises ConnectionLost or NotAMember."""
         try:
             return self._channel.receive()
         except ChannelClosed:
+            _check_membership(self._home)
             raise ConnectionLost from None
         except frames.FrameError as error:
             raise ConnectionLost(

@@ -6,7 +6,7 @@ share. When the roster changes, this module reacts as follows:
 - Connections to a revoked machine are closed.
 - The revoked machine's jobs are cancelled. Each job is cancelled by its leader, the peer that runs
   its script. If the leader is gone, the next leader cancels the job.
-- Other machines' jobs treat the revoked machine as if it had crashed. If the machine stored a
+- Other machines' jobs treat the revoked machine as if it had left for good. If the machine stored a
   replica of a job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
   revocation, and never merely because another peer refuses its connection.
@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,12 +24,12 @@ from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
 from dht.network import Address, Network
 from dht.supervision import Overseer
-from grid.peer.home import Home
+from grid.peer.home import ConfigError, Home
 from grid.peer.members.admission import Admission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.invite_addresses import for_invite
-from grid.peer.members.membership import load_roster, save
+from grid.peer.members.membership import check_still_member, load_roster, save
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.short_codes import ShortCodes
 from grid.peer.members.sync import RosterSync
@@ -134,6 +135,10 @@ class Members:
         """Act on a change of the roster."""
         if self.membership.amendments.is_revoked(self.membership.chain):
             self.presence.tell("this machine was revoked from the grid, so its peer is stopping")
+            # Running commands look for the reason as soon as their connections close, so it must
+            # be saved before the peer stops.
+            with suppress(ConfigError):
+                check_still_member(self.home, self.membership)
             self.stop()
             return
         self.mesh.recheck()

@@ -232,6 +232,8 @@ def check_still_member(home: Home, membership: Membership) -> None:
             )
         elif known.is_revoked(membership.chain):
             why = "the machine that let it in was revoked"
+        if known.is_revoked(membership.chain):
+            why += ", so the jobs that it submitted are cancelled"
         message = f"this machine is no longer a member of its grid: {why}"
         with suppress(OSError):
             write_file(home.out, message.encode())

@@ -65,6 +65,26 @@ def test_job_does_not_wait_for_a_revoked_replica(grid: Grid, tmp_path: Path) -> 
     assert founder("wait", job).status == 0
 
 
+def test_running_commands_on_a_revoked_machine_say_what_happened(
+    grid: Grid, tmp_path: Path
+) -> None:
+    founder = grid.found()
+    other = grid.home().start(founder.invite)
+    until(lambda: len(founder.status()["peers"]) == 2, "both are there")
+    submit = other.begin("submit", *Gate(tmp_path / "never").options, other.script(JOB))
+    submit.lines_until("stdout", "1225")
+    wait, logs = other.begin("wait"), other.begin("logs", "-f")
+    logs.lines_until("stdout", "1225")
+    other.end(lambda process: founder("revoke", "--json", other.home.name).json)
+    for command, status in ((submit, 125), (wait, 125), (logs, 3)):
+        done = command.finish()
+        assert "an admin has revoked it, so the jobs that it submitted are cancelled" in done.err
+        assert "ask for a new invite" in done.err
+        assert "continues" not in done.err
+        assert "grid join -d" not in done.err
+        assert done.status == status
+
+
 def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     founder, other = grid.home(), grid.home()
     line = (
