@@ -41,6 +41,8 @@ class Script:
     again: set[str] = field(default_factory=set)
     stderr: str = ""
     files: dict[str, str] = field(default_factory=dict)
+    differing: str = ""
+    """A regular expression for the lines that the second run prints differently, before `out`."""
 
 
 ORDINARY = {
@@ -350,6 +352,7 @@ half()
 print("sum", first + sum(grid.map(work, range(20, 40))))
 """,
         "sum 780\n",
+        differing=r"began [\d.]+\nwent on [\d.]+\n",
     ),
     "clock as an argument": Script(
         """

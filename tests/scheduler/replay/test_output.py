@@ -3,6 +3,8 @@
 Repeated output must not be shown twice, and output that was already shown must never change.
 """
 
+from collections import Counter
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,16 +32,37 @@ def test_replay_ends_where_the_shown_part_ended() -> None:
     assert replay(b"one\n", [b"one\n"]) == (b"one\n", False)
 
 
-def test_other_output_goes_on_at_the_next_line() -> None:
-    assert replay(b"at 12:00\nx", [b"at 13:37\nyz\nend\n"]) == (b"at 12:00\nx\nend\n", True)
+def test_only_the_line_that_differs_is_shown_again() -> None:
+    assert replay(b"at 12:00\none\ntw", [b"at 1", b"3:37\none\ntwo\n"]) == (
+        b"at 12:00\none\ntw\nat 13:37\ntwo\n",
+        True,
+    )
 
 
-def test_other_output_that_ends_with_its_line_goes_on_at_once() -> None:
-    assert replay(b"at 12:00\n", [b"at 13:37\n", b"end\n"]) == (b"at 12:00\nend\n", True)
+def test_line_after_a_shorter_line_is_not_lost() -> None:
+    assert replay(b"took 10 s\n", [b"took 9 s\n42\n"]) == (b"took 10 s\ntook 9 s\n42\n", True)
 
 
-def test_longer_other_line_is_left_out_to_its_end() -> None:
-    assert replay(b"9\n", [b"10\n11\n"]) == (b"9\n11\n", True)
+def test_result_is_not_lost_if_fewer_lines_precede_it() -> None:
+    assert replay(b"downloading\nunpacking\n", [b"42"]) == (b"downloading\nunpacking\n42", True)
+
+
+def test_error_after_a_shorter_progress_bar_is_not_lost() -> None:
+    shown = b"\r1 %\r2 %\r3 %\r4 %"
+    assert replay(shown, [b"\r1 %", b"\r9 %\n", b"oops\n"])[0] == shown + b"\n\r1 %\r9 %\noops\n"
+
+
+def test_missing_bytes_hide_nothing_once_the_output_has_differed() -> None:
+    assert replay(b"a\nb\n", [b"x\ny\n"], known=b"a\n") == (b"a\nb\nx\ny\n", True)
+
+
+LINES = st.lists(st.sampled_from([b"a", b"b\n", b"\n", b"cc"]), max_size=20)
+
+
+@given(LINES, LINES)
+def test_no_line_of_the_replay_is_lost(shown: list[bytes], parts: list[bytes]) -> None:
+    result, _ = replay(b"".join(shown), [*parts, b"\n"])
+    assert Counter(b"".join([*parts, b"\n"]).splitlines()) <= Counter(result.splitlines())
 
 
 def test_shorter_output_differs_and_changes_nothing() -> None:
@@ -63,14 +86,11 @@ def test_what_was_shown_never_changes(shown: bytes, parts: list[bytes]) -> None:
         assert result == written
 
 
-@given(
-    st.lists(st.sampled_from([b"a", b"b\n", b"\n", b"cc"]), max_size=20),
-    st.integers(0, 40),
-    st.integers(1, 7),
-)
-def test_how_the_bytes_arrive_does_not_matter(parts: list[bytes], length: int, step: int) -> None:
-    written = b"".join(parts)
-    shown = b"x" * min(length, len(written))
+@given(LINES, LINES, st.integers(1, 7))
+def test_how_the_bytes_arrive_does_not_matter(
+    earlier: list[bytes], parts: list[bytes], step: int
+) -> None:
+    shown, written = b"".join(earlier), b"".join(parts)
     steps = [written[at : at + step] for at in range(0, len(written), step)]
     assert replay(shown, steps) == replay(shown, [written])
 
