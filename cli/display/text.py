@@ -17,6 +17,8 @@ from typing import TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
+from grid.ipc.phrases import series
+
 Cell: TypeAlias = tuple[str, str]
 Line: TypeAlias = list[Cell]
 
@@ -156,9 +158,7 @@ def short(id_: str) -> str:
 
 def listed(words: Sequence[str], most: int = 3) -> str:
     """Join words for a sentence, as in "a", "a and b" or "a, b and 7 more"."""
-    if len(words) > most:
-        return f"{', '.join(words[: most - 1])} and {len(words) - most + 1} more"
-    return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
+    return series(words, most - 1 if len(words) > most else None)
 
 
 def plural(count: int, word: str) -> str:

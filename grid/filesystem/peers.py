@@ -19,6 +19,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.filesystem.messages import Request, Standing, Status, Survey
+from grid.ipc.phrases import series
 from grid.protocol import codec, messages
 from grid.protocol.errors import PeerError
 from grid.replication.replica import boot_time_s
@@ -177,10 +178,7 @@ class Peers:
 
     def names(self, peers: Iterable[PeerId]) -> str:
         """Return the names of some machines as a phrase, such as "desk, lap and old"."""
-        names = sorted(map(self.members.name, peers))
-        if len(names) > NAMED_MAX:
-            names[NAMED_MAX:] = [f"{len(names) - NAMED_MAX} more"]
-        return " and ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+        return series(sorted(map(self.members.name, peers)), NAMED_MAX)
 
     def explain(self, otherwise: str, among: Collection[PeerId] | None = None) -> str:
         """Return the end of an error's text, which says who doesn't answer and what to do.

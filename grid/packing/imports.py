@@ -31,6 +31,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import last_name
@@ -490,7 +491,7 @@ def _complain(script: Path, missing: dict[str, str]) -> None:
     if not missing:
         return
     listed = list(dict.fromkeys(name.partition(".")[0] for name in missing))
-    shown = listed[0] if len(listed) == 1 else ", ".join(listed[:-1]) + " and " + listed[-1]
+    shown = series(listed)
     with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
     raise PackError(
         f"{next(iter(missing.values()))} imports {shown}, which the job doesn't declare",

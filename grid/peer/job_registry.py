@@ -32,6 +32,7 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.phrases import series
 from grid.peer.archive import folders
 from grid.peer.archive.archive import Archive, damaged
 from grid.peer.archive.folders import ALONE, END, FETCHED, HISTORY, JOURNALS, LINEAGE, ArchivedJob
@@ -152,7 +153,7 @@ class JobRegistry:
         """Coroutines wait here for `is_open` to become false for some job."""
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
         """A function that explains to the user why a hosted job has no leader, or returns ""."""
-        self.names: Callable[[Iterable[PeerId]], str] = lambda peers: " and ".join(
+        self.names: Callable[[Iterable[PeerId]], str] = lambda peers: series(
             peer.hex()[:8] for peer in peers
         )
         """A function that formats the names of some machines for a message to the user."""

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from grid.ipc.phrases import series
 from grid.protocol.features import ABILITIES
 
 WORD_CHARS_MAX: Final = 64
@@ -75,11 +76,11 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
             else "it runs an older peergrid"
         )
         if unreachable:
-            reason = f"{runs}, which is too old to talk to {_listed(unreachable)}"
+            reason = f"{runs}, which is too old to talk to {series(unreachable, NAMED_MAX)}"
         elif machine.protocol > own.protocol:
             continue
         elif missing:
-            reason = f"{runs} and can't {_listed([_ability(name) for name in missing], 'or')}"
+            reason = f"{runs} and can't {series(map(_ability, missing), NAMED_MAX, 'or')}"
         elif machine.version and machine.order < newest.order:
             reason = f"{runs}, and {newest.name} runs {newest.version}"
         else:
@@ -105,9 +106,3 @@ def _ability(feature: str) -> str:
     phrase just gives the feature's name.
     """
     return ABILITIES.get(feature) or f"use the feature {re.sub(r'[^ -~]', '?', feature)!r}"
-
-
-def _listed(words: Sequence[str], conjunction: str = "and") -> str:
-    if len(words) > NAMED_MAX:
-        words = [*words[:NAMED_MAX], f"{len(words) - NAMED_MAX} more"]
-    return f"{', '.join(words[:-1])} {conjunction} {words[-1]}" if len(words) > 1 else words[0]

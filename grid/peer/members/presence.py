@@ -19,6 +19,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
+from grid.ipc.phrases import series
 from grid.protocol.job import CANCELLED, FINISHED, JobId, first_leader
 
 if TYPE_CHECKING:
@@ -72,8 +73,7 @@ class Presence:
 
     def names(self, peers: Iterable[PeerId]) -> str:
         """Return the names of one or more machines as a phrase, such as "desk, lap and old"."""
-        *first, last = (self.name(peer) for peer in peers)
-        return f"{', '.join(first)} and {last}" if first else last
+        return series(map(self.name, peers))
 
     def met(self, peer: PeerId, name: str) -> None:
         """Record the name of a machine that has just answered.

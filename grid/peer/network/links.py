@@ -25,6 +25,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.node import Contact, Unanswered
+from grid.ipc.phrases import series
 from grid.protocol import features
 from grid.transport.errors import PeerUnreachable
 from grid.transport.limits import CONNECT_S
@@ -147,9 +148,9 @@ class Links:
 
     def names(self, peers: Sequence[PeerId]) -> str:
         """Return the names of one or more members as a phrase, such as "desk, lap and 7 more"."""
+        # Looking up a name may search the roster, so the peers that are only counted get none.
         names = sorted(map(self.name, peers[:NAMED_MAX]))
-        *first, last = names + [f"{len(peers) - NAMED_MAX} more"] * (len(peers) > NAMED_MAX)
-        return f"{', '.join(first)} and {last}" if first else last
+        return series(names + [""] * (len(peers) - NAMED_MAX), NAMED_MAX)
 
     def explain(self) -> list[dict[str, Any]]:
         """Return the lines of `grid explain` for a job that this peer leads."""
