@@ -19,7 +19,7 @@ from grid.transport.channel import MAGIC, initiate
 from grid.transport.dialling import STAGGER_S
 from grid.transport.errors import JoinError, NotAPeer, Refused, RemoteError, WrongGrid
 from grid.transport.hello import JOIN, Credentials
-from grid.transport.join import join
+from grid.transport.join.applicant import Applicant
 from grid.transport.join.failures import explain
 from tests.transport.support import MEMBER, NOW_S, Grid, Peer, World, identity
 from tests.transport.test_mesh import peers
@@ -45,7 +45,7 @@ async def test_joins_and_connects(clock: Any, world: World, grid: Grid) -> None:
         await one.mesh.connect(two.id)
         one.handler.admitter = admit_by(one.mesh._membership)
         invite = Invite.decode(invite_to(grid, one.address).encode())
-        membership, known, _ = await join(world.network("new"), invite, JOINER, NOW_S)
+        membership, known, _ = await Applicant(world.network("new"), invite, JOINER, NOW_S).dial()
         assert membership.identity is JOINER
         assert membership.check(membership.chain, NOW_S).key == JOINER.public
         assert known == [one.address, two.address]
@@ -67,9 +67,9 @@ async def test_a_members_no_is_final(clock: Any, world: World, grid: Grid, code:
 
         one.handler.admitter, two.handler.admitter = admit, admit_by(two.mesh._membership)
         with pytest.raises(JoinError) as caught:
-            await join(
+            await Applicant(
                 world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
-            )
+            ).dial()
         assert (caught.value.code, caught.value.text) == (
             code,
             f"this invite is {code}: ask for a new one",
@@ -80,14 +80,14 @@ async def test_a_members_no_is_final(clock: Any, world: World, grid: Grid, code:
 async def test_unknown_here_is_tried_elsewhere(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         with pytest.raises(JoinError, match="no such invite") as caught:
-            await join(
+            await Applicant(
                 world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
-            )
+            ).dial()
         assert caught.value.code == "unknown"
         two.handler.admitter = admit_by(two.mesh._membership)
-        membership, *_ = await join(
+        membership, *_ = await Applicant(
             world.network("new"), invite_to(grid, one.address, two.address), JOINER, NOW_S
-        )
+        ).dial()
         assert membership.chain[-2].key == two.mesh._membership.identity.public
 
 
@@ -96,7 +96,7 @@ async def test_dead_addresses_are_passed_over(clock: Any, world: World, grid: Gr
         await two.stop()
         one.handler.admitter = admit_by(one.mesh._membership)
         invite = invite_to(grid, two.address, ("127.0.0.1", 1), one.address)
-        _, known, _ = await join(world.network("new"), invite, JOINER, NOW_S)
+        _, known, _ = await Applicant(world.network("new"), invite, JOINER, NOW_S).dial()
         assert known[0] == one.address
 
 
@@ -104,14 +104,14 @@ async def test_nobody_answers(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 1) as (one,):
         await one.stop()
         with pytest.raises(JoinError) as caught:
-            await join(
+            await Applicant(
                 world.network("new"), invite_to(grid, one.address, ("127.0.0.1", 1)), JOINER, NOW_S
-            )
+            ).dial()
         assert caught.value.code == "unreachable"
         assert f"{one.address[0]}:{one.address[1]} " in str(caught.value)
         assert "127.0.0.1:1 is an address of this machine itself" in str(caught.value)
         with pytest.raises(JoinError, match="names no address"):
-            await join(world.network("new"), invite_to(grid), JOINER, NOW_S)
+            await Applicant(world.network("new"), invite_to(grid), JOINER, NOW_S).dial()
 
 
 async def test_silent_address_does_not_delay_a_live_one(
@@ -122,9 +122,9 @@ async def test_silent_address_does_not_delay_a_live_one(
         memory_world.memory.partition("new", two.name)
         one.handler.admitter = admit_by(one.mesh._membership)
         start = trio.current_time()
-        await join(
+        await Applicant(
             memory_world.network("new"), invite_to(grid, two.address, one.address), JOINER, NOW_S
-        )
+        ).dial()
         assert trio.current_time() - start < 2 * STAGGER_S
 
 
@@ -148,7 +148,7 @@ async def test_stranger_at_an_address_neither_delays_nor_masks_a_member(
                 nursery.start_soon(close_all)
         start = trio.current_time()
         invite = invite_to(grid, address, one.address)
-        joined = await join(memory_world.network("new"), invite, JOINER, NOW_S)
+        joined = await Applicant(memory_world.network("new"), invite, JOINER, NOW_S).dial()
         assert joined.addresses[0] == one.address
         assert trio.current_time() - start < 2 * STAGGER_S
         nursery.cancel_scope.cancel()
@@ -163,7 +163,7 @@ async def test_invite_is_presented_to_one_member_only(
             each.handler.admitter = admit_by(each.mesh._membership)
             memory_world.memory.set_link("new", each.name, latency_s=3 * STAGGER_S)
         invite = invite_to(grid, *(each.address for each in members))
-        await join(memory_world.network("new"), invite, JOINER, NOW_S)
+        await Applicant(memory_world.network("new"), invite, JOINER, NOW_S).dial()
         await trio.sleep(10)
         assert sum(each.handler.count("admit") for each in members) == 1
 
@@ -171,7 +171,9 @@ async def test_invite_is_presented_to_one_member_only(
 async def test_via_adds_an_address(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 1) as (one,):
         one.handler.admitter = admit_by(one.mesh._membership)
-        joined = await join(world.network("new"), invite_to(grid), JOINER, NOW_S, via=[one.address])
+        joined = await Applicant(
+            world.network("new"), invite_to(grid), JOINER, NOW_S, via=[one.address]
+        ).dial()
         assert joined.addresses == [one.address]
 
 
@@ -215,7 +217,9 @@ def test_error_names_the_likely_cause(host: str, error: Exception, cause: str) -
 async def test_another_grid_answers(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, Grid(root=2000), 1) as (foreign,):
         with pytest.raises(JoinError, match="belongs to another grid") as caught:
-            await join(world.network("new"), invite_to(grid, foreign.address), JOINER, NOW_S)
+            await Applicant(
+                world.network("new"), invite_to(grid, foreign.address), JOINER, NOW_S
+            ).dial()
         assert caught.value.code == "wrong-grid"
         assert foreign.handler.events == []
 
@@ -233,9 +237,9 @@ async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> 
 
         nursery.start_soon(old_peer)
         with pytest.raises(JoinError, match=r"version 7.*update peergrid here") as caught:
-            await join(
+            await Applicant(
                 world.network("new"), invite_to(grid, listener.address, one.address), JOINER, NOW_S
-            )
+            ).dial()
         assert caught.value.code == "version"
         await listener.aclose()
 
@@ -243,7 +247,9 @@ async def test_another_version_answers(clock: Any, world: World, grid: Grid) -> 
 async def test_expired_invite_sends_nothing(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 1) as (one,):
         with pytest.raises(JoinError, match="has expired"):
-            await join(world.network("new"), invite_to(grid, one.address), JOINER, NOW_S + 3600)
+            await Applicant(
+                world.network("new"), invite_to(grid, one.address), JOINER, NOW_S + 3600
+            ).dial()
         assert one.mesh.counters["accepted"] == 0
 
 
@@ -271,7 +277,9 @@ async def test_false_certificate_is_not_believed(clock: Any, world: World, grid:
         for chain in ((), grid.member(5).chain, Grid(root=2000).member(77).chain):
             one.handler.admitter = lambda invite, key, chain=chain: chain
             with pytest.raises(JoinError, match="invalid certificate"):
-                await join(world.network("new"), invite_to(grid, one.address), JOINER, NOW_S)
+                await Applicant(
+                    world.network("new"), invite_to(grid, one.address), JOINER, NOW_S
+                ).dial()
 
 
 async def test_fault_and_hang_of_the_admitting_peer(
@@ -286,7 +294,9 @@ async def test_fault_and_hang_of_the_admitting_peer(
 
         one.handler.admitter = fault
         with pytest.raises(JoinError, match="failed on this invite"):
-            await join(memory_world.network("new"), invite_to(grid, one.address), JOINER, NOW_S)
+            await Applicant(
+                memory_world.network("new"), invite_to(grid, one.address), JOINER, NOW_S
+            ).dial()
 
         async def hang(invite: bytes, key: bytes, hello: Any) -> Chain:
             await trio.sleep_forever()
@@ -297,12 +307,12 @@ async def test_fault_and_hang_of_the_admitting_peer(
 
         async def ask(number: int) -> None:
             try:
-                await join(
+                await Applicant(
                     memory_world.network("new"),
                     invite_to(grid, one.address),
                     identity(number),
                     NOW_S,
-                )
+                ).dial()
             except JoinError as error:
                 errors.append(str(error))
 

@@ -10,7 +10,3 @@ so it checks the grid before it reveals anything, and it still proves that it ha
 - `admitting.py` is the member's side of that direction, for `grid admit`.
 - `failures.py` explains to the user why no address worked.
 """
-
-from grid.transport.join.applicant import join
-
-__all__ = ["join"]

@@ -58,28 +58,8 @@ class Joined(NamedTuple):
     """The signed membership statements that the admitting member sent."""
 
 
-async def join(
-    network: Network,
-    invite: Invite,
-    identity: Identity,
-    now_s: float,
-    *,
-    name: str = "",
-    via: Sequence[Address] = (),
-    entropy: Callable[[int], bytes] = os.urandom,
-) -> Joined:
-    """Join the grid with `invite`, under the machine name `name`. Raises JoinError.
-
-    `now_s` is the Unix time. The addresses in `via` are tried ahead of the invite's own.
-    """
-    applicant = Applicant(network, invite, identity, now_s, name=name, via=via, entropy=entropy)
-    return await applicant.dial()
-
-
 class Applicant:
-    """A machine that has an invite and asks members to admit it. The arguments are those of
-    `join`.
-    """
+    """A machine that has an invite and asks members to admit it."""
 
     def __init__(
         self,
@@ -92,6 +72,10 @@ class Applicant:
         via: Sequence[Address] = (),
         entropy: Callable[[int], bytes] = os.urandom,
     ) -> None:
+        """Prepare to join the grid with `invite`, under the machine name `name`.
+
+        `now_s` is the Unix time. The addresses in `via` are tried ahead of the invite's own.
+        """
         self.joined: Joined | None = None
         self.listening: Address = ("", 0)
         """The address at which this machine waits to be dialled, if it does."""

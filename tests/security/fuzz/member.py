@@ -19,7 +19,7 @@ from dht.network import RealNetwork
 from dht.node import Node, Unanswered
 from grid.protocol import codec, features, messages
 from grid.transport.hello import HelloInfo
-from grid.transport.join import join
+from grid.transport.join.applicant import Applicant
 from grid.transport.mesh import Mesh
 from tests import PATIENCE_S
 from tests.e2e.grids import Peer
@@ -49,9 +49,9 @@ class Member:
 async def member_beside(peer: Peer, invite: str, rng: random.Random) -> AsyncIterator[Member]:
     """Join the grid of `peer` with `invite`, and connect to `peer`."""
     network, handler, victim = RealNetwork(), Recorder(), PeerId(bytes.fromhex(peer.id))
-    membership, *_ = await join(
+    membership, *_ = await Applicant(
         network, Invite.decode(invite), Identity(rng.randbytes(32)), time.time()
-    )
+    ).dial()
     mesh = Mesh(
         membership=membership,
         network=network,

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dht.core.identity import Identity
 from dht.core.invite import Invite
 from grid.transport.errors import JoinError
-from grid.transport.join import join
+from grid.transport.join.applicant import Applicant
 from tests.security.lab import Lab, simulated
 
 
@@ -30,12 +30,12 @@ async def test_joiners_get_in_beside_a_strangers_loops(lab: Lab) -> None:
     node._storage.remove(record)
 
     async def call(invite: Invite) -> None:
-        await join(
+        await Applicant(
             network,
             replace(invite, addresses=own.addresses[:1]),
             Identity(rng.randbytes(32)),
             time.time(),
-        )
+        ).dial()
 
     async def loop() -> None:
         for _ in range(100):
