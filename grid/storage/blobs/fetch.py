@@ -187,19 +187,7 @@ class Fetcher:
             raise ValueError(
                 f"[{offset}, {offset + length}) is not a valid range in a blob of {size} bytes"
             )
-        look = partial(self.look, blob=blob)
-        transfer = Transfer(
-            self.store,
-            self._read,
-            self._chunk_slots,
-            blob,
-            size,
-            holders,
-            more_holders,
-            "",
-            look,
-            is_connected=self._is_connected,
-        )
+        transfer = self._new_transfer(blob, size, holders, more_holders, owner="")
         disk = self.store.disk
         fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
         try:
@@ -211,6 +199,29 @@ class Fetcher:
             raise
         finally:
             disk.close(fd)
+
+    def _new_transfer(
+        self,
+        blob: BlobId,
+        size: int,
+        holders: Sequence[PeerId],
+        more_holders: MoreHolders | None,
+        owner: str,
+    ) -> Transfer:
+        look = partial(self.look, blob=blob)
+        return Transfer(
+            self.store,
+            self._read,
+            self._chunk_slots,
+            blob,
+            size,
+            holders,
+            more_holders,
+            owner,
+            look,
+            self._first,
+            self._is_connected,
+        )
 
     async def _transfer(
         self,
@@ -229,20 +240,7 @@ class Fetcher:
         ):
             # The caller that held the lock before us has just tried the same peers and failed.
             raise BlobUnavailable(blob, failure.tried)
-        look = partial(self.look, blob=blob)
-        transfer = Transfer(
-            self.store,
-            self._read,
-            self._chunk_slots,
-            blob,
-            size,
-            holders,
-            more_holders,
-            owner,
-            look,
-            self._first,
-            self._is_connected,
-        )
+        transfer = self._new_transfer(blob, size, holders, more_holders, owner)
         try:
             await transfer.run()
         except BlobUnavailable as error:
