@@ -13,6 +13,7 @@ Every `grid` command imports this module, so it must not import anything slow, s
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 Address = tuple[str, int]
 """A host and a port. The host is an IP address if the pair was read from a socket."""
@@ -55,3 +56,13 @@ def parse_address_option(text: str, default_port: int = DEFAULT_PORT) -> Address
     if port > PORT_MAX:
         return None
     return match[1] or match[2] or "::", port
+
+
+def hosts_served(host: str, own_hosts: Callable[[], list[str]]) -> list[str]:
+    """Return the IP addresses at which a socket that listens on `host` is reached, best first.
+
+    `own_hosts` returns all addresses of this machine. The result is never empty.
+    """
+    if host not in UNSPECIFIED:
+        return [host]
+    return [each for each in own_hosts() if host == "::" or ":" not in each] or ["127.0.0.1"]

@@ -15,7 +15,7 @@ import trio
 
 from cli.display.console import console
 from cli.display.text import clean
-from dht.address import DEFAULT_PORT, UNSPECIFIED, Address, format_address
+from dht.address import DEFAULT_PORT, Address, format_address, hosts_served
 from dht.network import Listener, Network, RealNetwork
 from grid.peer.home import Home, JoinOptions, parse_advertised
 from grid.peer.members.invite_addresses import useful
@@ -75,10 +75,7 @@ async def enrol_waiting(home: Home, options: JoinOptions, network: Network) -> N
 
 def _own_addresses(listening: Address, options: JoinOptions, network: Network) -> list[Address]:
     host, port = listening
-    hosts = [host]
-    if host in UNSPECIFIED:
-        hosts = [each for each in network.own_hosts() if host == "::" or ":" not in each]
-    hosts = hosts or ["127.0.0.1"]
+    hosts = hosts_served(host, network.own_hosts)
     advertised = [parse_advertised(text, port, hosts[0]) for text in options.advertised or ()]
     offered = [*advertised, *((each, port) for each in hosts)]
     return useful(offered, len(advertised), network.is_bridge)

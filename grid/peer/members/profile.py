@@ -19,7 +19,7 @@ from typing import Any, Final, Literal, TypeAlias
 import trio
 
 import grid
-from dht.address import UNSPECIFIED, format_address
+from dht.address import format_address, hosts_served
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from dht.core.messages import Count
@@ -91,10 +91,7 @@ class Profile:
         return [parse_advertised(text, self.listening[1], host) for text in texts]
 
     def _own_hosts(self) -> list[str]:
-        host = self.listening[0]
-        if host not in UNSPECIFIED:
-            return [host]
-        return [each for each in self.hosts() if host == "::" or ":" not in each] or ["127.0.0.1"]
+        return hosts_served(self.listening[0], self.hosts)
 
     def addresses(self) -> tuple[str, ...]:
         """Return each HOST:PORT at which other peers may reach this one, best first.
