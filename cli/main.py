@@ -118,7 +118,8 @@ def _run(name: str, argv: list[str]) -> int:
     click_error = typer.BadParameter.__mro__[2]
     try:
         command = _command(name)
-        return int(command.main(argv, prog_name="grid", standalone_mode=False) or 0)
+        # click drops `--`, so commands get the words as they were typed, in `context.obj`.
+        return int(command.main(argv, prog_name="grid", standalone_mode=False, obj=argv) or 0)
     except (ControlError, PackError) as error:
         if console.debug:
             raise
@@ -213,8 +214,8 @@ def _wants_json(name: str, argv: list[str]) -> bool:
     This is checked before parsing, so that parsing errors are printed as JSON too.
     """
     if name in ("submit", "run"):
-        script = next((i for i, word in enumerate(argv) if word.endswith(".py")), len(argv))
-        argv = argv[:script]
+        ends = (i for i, word in enumerate(argv) if word == "--" or word.endswith((".py", ".sh")))
+        argv = argv[: next(ends, len(argv))]
     return "--json" in argv
 
 

@@ -1,4 +1,4 @@
-"""Implements `grid submit`, which runs a script as a job on the grid.
+"""Implements `grid submit`, which runs a script or a command as a job on the grid.
 
 The command packs the script and its files (see `grid.packing`), and hands them to the peer, which
 is the grid's daemon on this machine. It then shows the job's output until the job ends, and
@@ -7,6 +7,8 @@ continue without this machine.
 
 With `--local`, or if this machine has not joined a grid, the job runs on a throwaway grid. That is
 a temporary grid on this machine, which ends with the command.
+
+`cli.command_jobs` has the parts that concern only programs and shell scripts.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ from typing import Annotated, Any
 
 import typer
 
+from cli import command_jobs
+from cli.command_jobs import Array, Command, CommandFollower, Each, EachLine
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.text import format_duration, format_size, listed, short
@@ -69,7 +73,12 @@ MANY_FILES = (
 def submit(
     context: typer.Context,
     script: Annotated[
-        Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
+        Path,
+        typer.Argument(
+            metavar="JOB.py",
+            help="A Python script, a shell script, or a program (after --).",
+            show_default=False,
+        ),
     ],
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
@@ -232,13 +241,18 @@ def submit(
             rich_help_panel=OUTPUT,
         ),
     ] = None,
+    each: Each = None,
+    each_line: EachLine = None,
+    array: Array = None,
     overwrite: Overwrite = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Run a script on the grid.
+    """Run a Python script or a command on the grid.
 
     Put options before the script. Everything after the script is passed to it.
+
+    To run a program for many files: grid submit --each '*.txt' -- gzip {}
 
     Ctrl-C only stops showing the output. The job keeps running.
     """
@@ -279,9 +293,17 @@ def submit(
         for word in parameter.opts
         if word.startswith("-")
     ]
-    job = Job(script, arguments or [], given, stdin, detach, output, option_names=names)
+    # `script` can't serve as the first word, because a Path drops the "./" of "./program".
+    before, *words = context.obj[-2 - len(arguments or ()) :]
+    # A `--json` among the script's arguments is not ours.
+    console.json = json
+    if stdin == each_line == "-":
+        raise UsageError("--stdin and --each-line can't both read stdin", "give one of them a file")
     try:
         with termination_raises():
+            found = command_jobs.command_of(words, before == "--", each, each_line, array)
+            command, words = (found, words) if isinstance(found, Command) else (None, found)
+            job = Job(Path(words[0]), words[1:], given, stdin, detach, output, [], names, command)
             status = _submit(job, local)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
@@ -303,11 +325,13 @@ class Job:
     # id must come first on stderr.
     notes: list[str] = field(default_factory=list)
     option_names: Sequence[str] = ()
+    command: Command | None = None
+    """The command to run, or None if `script` is a Python script that runs as the job's script."""
 
     @property
     def called(self) -> str:
         """The job's name as it appears in messages."""
-        return str(self.options.get("name") or self.script.name)
+        return str(self.options.get("name") or (self.command or self.script).name)
 
     def print_notes(self) -> None:
         """Print the collected notes to stderr."""
@@ -470,7 +494,11 @@ def _follow(
         if home is not None:
             home.remember_job(id_)
 
-    follower = Follower(path, client, throwaway=throwaway)
+    follower = (
+        CommandFollower(path, client, job.command, throwaway=throwaway)
+        if job.command
+        else Follower(path, client, throwaway=throwaway)
+    )
     try:
         outcome = follower.run(
             client.stream("submit", submission=submission, detach=False), accepted
@@ -496,7 +524,11 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
 
     try:
         files = follower.client.call("result", job=follower.job, stdout=False).get("files") or []
-        if output is None:
+        if output is None and job.command:
+            # A program that is not sent counts as lying in the working folder.
+            script = Path(job.command.program.file or "program")
+            fetch_in_place(follower.client, follower.job, files, script, job.command.mentioned)
+        elif output is None:
             fetch_in_place(follower.client, follower.job, files, job.script, job.arguments)
         else:
             fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX)
@@ -519,7 +551,15 @@ def pack_job(job: Job, staging: Path) -> Any:
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if stdin is not None:
         options["stdin"] = str(_stdin_file(stdin, staging))
-    submission = pack(job.script, job.arguments, options, staging, option_names=job.option_names)
+    if job.command:
+        from grid.packing.commands.pack import pack_command
+
+        options["name"] = job.called
+        submission = pack_command(*job.command, options, staging, job.option_names)
+    else:
+        submission = pack(
+            job.script, job.arguments, options, staging, option_names=job.option_names
+        )
     job.notes.extend(submission.notes)
     import msgspec
 
@@ -533,6 +573,8 @@ def _is_given_input(job: Job) -> bool:
     submit job.py`. It is not sent if the script's header (its `# /// script` comment) names another
     input.
     """
+    if job.command:
+        return command_jobs.is_given_input(job.command, job.notes)
     try:
         mode = os.fstat(sys.stdin.fileno()).st_mode
         text = job.script.read_text("utf-8", "replace")

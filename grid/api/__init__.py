@@ -20,6 +20,7 @@ Internal parts:
 - `settings/` and `folders/` give a task the same process settings and files as its caller.
 - `analysis/` inspects the user's functions, for example to find out what they capture.
 - `remote_files/` reads and writes files whose contents the peer holds.
+- `commands/` is the script and the task of a job that runs shell commands.
 - `patches.py` is the registry of the library functions that the grid wraps.
 - `needs.py` declares which optional protocol features a peer must support to run the script's job.
 - `client.py` keeps an old import path working.

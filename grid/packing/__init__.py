@@ -6,7 +6,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 (this machine's daemon) does the packing.
 
 - `pack.py` packs a script, and calls most of the other modules. Start there.
-- `notebook.py` packs a connected process.
+- `notebook.py` packs a connected process, and `commands/` packs a job of shell commands.
 - `imports.py` finds the local modules that a script imports, and checks the declared packages.
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.

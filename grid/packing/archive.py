@@ -52,6 +52,8 @@ class FolderSnapshot:
         """
         self.unsent = [*unsent]
         """The absolute paths of other files and folders near the script that are not sent."""
+        self.substitutes: dict[str, Path] = {}
+        """Maps names in the archive to files that are packed under them, in place of any others."""
         self._folders = {folders[0], *empty}
 
     def name(self, path: Path) -> str:
@@ -61,8 +63,9 @@ class FolderSnapshot:
     def write(self, path: Path) -> None:
         """Write the archive to `path`. Raises PackError if a file can't be packed."""
         folders = [self.name(folder) for folder in sorted(self._folders - {self._root})]
+        files = {self.name(file): file for file in sorted(self.files)}
         try:
-            write(path, folders, {self.name(file): file for file in sorted(self.files)})
+            write(path, folders, files | self.substitutes)
         except OSError as error:
             raise PackError(f"{error.filename or path} can't be packed: {error.strerror}") from None
 

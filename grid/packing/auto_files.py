@@ -149,7 +149,7 @@ class FileCollector:
                 elif self._matches_above(path):
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
-            if _is_hidden(text.lstrip(ROOTED)):
+            if is_hidden(text.lstrip(ROOTED)):
                 self.hidden.update(
                     dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
                 )
@@ -209,7 +209,7 @@ class FileCollector:
         """
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
-            if not word or os.path.isabs(word) or _is_hidden(word) or not os.path.exists(path):
+            if not word or os.path.isabs(word) or is_hidden(word) or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
             self.argument_paths.append(Path(path))
@@ -303,7 +303,7 @@ class FileCollector:
                     and step.is_symlink()
                     and not step.resolve().is_relative_to(folder.resolve())
                 ):
-                    if not _is_hidden(os.path.relpath(path, folder)) and not self._allowed(path):
+                    if not is_hidden(os.path.relpath(path, folder)) and not self._allowed(path):
                         self.links[str(step)] = None
                     return
 
@@ -331,15 +331,13 @@ class FileCollector:
             if Path(path).is_relative_to(folder):
                 target = os.path.realpath(path)
                 base = os.path.realpath(folder)
-                if _is_hidden(os.path.relpath(path, folder)) or not Path(target).is_relative_to(
+                if is_hidden(os.path.relpath(path, folder)) or not Path(target).is_relative_to(
                     base
                 ):
                     return False
                 if not os.access(path, os.R_OK):
                     return False
-                return not _is_hidden(os.path.relpath(target, base)) and not _is_secret(
-                    target, base
-                )
+                return not is_hidden(os.path.relpath(target, base)) and not _is_secret(target, base)
         return False
 
     # ---- measuring ----
@@ -516,7 +514,8 @@ def fixed_prefix(path: str) -> str:
     return "/".join(parts) or ("/" if path.startswith("/") else ".")
 
 
-def _is_hidden(relative: str) -> bool:
+def is_hidden(relative: str) -> bool:
+    """Return whether a part of the path begins with a dot. Such a path is never sent."""
     return any(part.startswith(".") and part not in (".", "..") for part in relative.split("/"))
 
 

@@ -107,6 +107,8 @@ class Imports:
     """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
     search: list[Path] = field(default_factory=list)
     """The folders searched for local modules: the script's folder and additions to `sys.path`."""
+    uses_grid: bool = False
+    """True if the script or one of the modules that it imports has an import of `grid`."""
 
 
 def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
@@ -183,6 +185,7 @@ class _Walk:
         top = name.partition(".")[0]
         if top == "grid":
             _check_grid(self._folders[0])
+            self._found.uses_grid |= strict
             return
         if top in sys.builtin_module_names or top == "__future__":
             return

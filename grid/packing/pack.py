@@ -93,6 +93,8 @@ class Submission:
     """True if each machine must download all input files before its first task. Otherwise a machine
     downloads only the files that its tasks receive as `grid.File` arguments.
     """
+    needs: list[str] = dataclasses.field(default_factory=list)
+    """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
 
 
 def pack(
@@ -117,7 +119,7 @@ def pack(
     path = Path(script)
     text, tree = _read(path)
     header = script_header.read(path, text)
-    merged = _merge(header.options, options)
+    merged = merge_options(header.options, options)
     requirements = pack_lock.requirements(path, [*header.dependencies, *merged.pop("with", [])])
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
     pack_lock.check_python(path, header.requires_python)
@@ -134,7 +136,7 @@ def pack(
         imports.check_after(path, found, requirements, lock)
     notes: list[str] = []
     words = dict.fromkeys(word.partition("=")[0] for word in args)
-    _check_misplaced([word for word in words if word in option_names], [path, *found.files], notes)
+    check_misplaced([word for word in words if word in option_names], [path, *found.files], notes)
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
     inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
     merged.pop("files", None)
@@ -146,7 +148,7 @@ def pack(
     if script_header.seeds_generator(text) and "seed" not in merged:
         notes.append(script_header.UNSEEDED)
     _check_hidden(collector, merged.get("env", {}), notes)
-    _check_outside(collector, placed, notes)
+    check_outside(collector, placed, notes)
     if collector.absolute_folders:
         places = ", ".join(collector.absolute_folders)
         home = (
@@ -229,7 +231,7 @@ def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[
         )
 
 
-def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
+def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
     """Add notes about paths that the script mentions but that lie outside its folder.
 
     Such files are not sent. Without a note, a script that searches for them would silently find
@@ -255,7 +257,7 @@ def _check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: l
         )
 
 
-def _check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
+def check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
     """Warn about options of `grid submit` that the user typed after the script's name.
 
     Such options are passed to the script, so `grid submit` does not apply them.
@@ -373,7 +375,8 @@ def _read(path: Path) -> tuple[str, ast.Module]:
     return imports.parse(path)
 
 
-def _merge(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:
+def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:
+    """Combine the options in a script's header with those on the command line (see `pack`)."""
     merged = dict(header)
     for key, value in line.items():
         if value is None:

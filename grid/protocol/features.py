@@ -39,7 +39,13 @@ PATHS: Final = "paths"
 GPUS: Final = "gpus"
 """The peer counts GPUs, and understands the field `gpus` of a job and of a stage's options."""
 
+COMMANDS: Final = "commands"
+"""The peer can run a job of shell commands (see `grid.api.commands`). The `argv` in the spec of
+such a job lists the programs that a machine must have in order to take part.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
+    COMMANDS: "run shell commands",
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",

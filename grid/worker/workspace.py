@@ -29,6 +29,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
+from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.limits import HEARTBEAT_S
@@ -198,7 +199,7 @@ async def open_workspace(
 
     - RefusedError if this peer refuses the job.
     - EnvironmentFailed if the job's packages can't be installed.
-    - WorkerStartError if the job's processes can't start.
+    - WorkerStartError if the job's processes can't start, or its commands' program is missing.
     - PeerError if a file can't be downloaded.
     - OSError if the disk fails.
     """
@@ -273,7 +274,8 @@ async def open_workspace(
             sandbox_spec=sandbox_spec,
             spare=spare,
         )
-
+        if features.COMMANDS in spec.needs:
+            await processes.require(spec.argv)
         if services.files is not None:
             data.files = partial(services.files, job, spool.exchange)
             if loans is not None:

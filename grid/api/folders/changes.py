@@ -430,6 +430,10 @@ class Arrivals:
         """The state of each name right after a task's change was applied to it."""
         self.lock = threading.Lock()
         """The lock that is held while changes are being applied."""
+        self.conflicts: list[str] | None = None
+        """If this is a list, a conflicting change is dropped and its path is added to the list.
+        Otherwise the conflict raises an error.
+        """
         self._below = below and f"{below}/"
         self._pieces: dict[str, list[tuple[Key, int, int]]] = {}
         """The pieces of each file in call order, as (task's key, kind of change, length in
@@ -486,8 +490,9 @@ class Arrivals:
             of[0] == key[0] and of != key and kind == WHOLE for of, kind, _ in pieces
         ):
             self._warn_overwritten(change.name)
-        if change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later):
-            self._check(change)
+        is_final_edit = change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later)
+        if is_final_edit and not self._check(change):
+            return
         if any(kind != APPENDED for _, kind, _ in later):
             # A later task has already replaced or removed the file.
             return
@@ -527,8 +532,10 @@ class Arrivals:
             )
         self._warned = True
 
-    def _check(self, change: Change) -> None:
-        """Raise GridError if the file has changed since the version that this `EDIT` started from.
+    def _check(self, change: Change) -> bool:
+        """Return True if the file is still the version that this `EDIT` started from.
+
+        Otherwise raise GridError, or add the file to `conflicts` and return False.
 
         Two tasks may create the same new file with identical contents, for example a cache. That
         only causes a warning. If the file existed before the tasks ran, the tasks conflict even if
@@ -538,13 +545,16 @@ class Arrivals:
         path = path_of(self._root, change.name)
         now = digest(path) if state_of(path) else b""
         if now == change.before:
-            return
+            return True
         if not change.before and now == hashlib.blake2b(change.data).digest()[:32]:
             self._warn_overwritten(change.name)
-        else:
-            name = os.path.relpath(os.path.join(self._root, change.name))
+            return True
+        name = os.path.relpath(os.path.join(self._root, change.name))
+        if self.conflicts is None:
             raise GridError(
                 f"tasks that ran in parallel changed {name!r} in place, "
                 "so all but one of the changes would be lost: "
                 "have each task return its data, and write the file in the script"
             )
+        self.conflicts.append(name)
+        return False

@@ -42,6 +42,13 @@ class Kill(wire.Message, tag=2, frozen=True):
     child: int
 
 
+class Find(wire.Message, tag=3, frozen=True):
+    """An order to look for programs in the folders of `path`, as the children would see them."""
+
+    programs: tuple[str, ...]
+    path: str
+
+
 class Hello(wire.Message, tag=20, frozen=True):
     """A report that the zygote is ready for orders."""
 
@@ -61,8 +68,14 @@ class Exited(wire.Message, tag=22, frozen=True):
     status: int
 
 
-Order: TypeAlias = Fork | Kill
-Report: TypeAlias = Hello | Forked | Exited
+class Found(wire.Message, tag=23, frozen=True):
+    """The answer to `Find`, which says for each of its programs whether it can be run."""
+
+    present: tuple[bool, ...]
+
+
+Order: TypeAlias = Fork | Kill | Find
+Report: TypeAlias = Hello | Forked | Exited | Found
 order_decoder: msgpack.Decoder[Order] = msgpack.Decoder(Order)
 report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)
 

@@ -7,7 +7,8 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 
 - The zygote has one thread and never runs the user's script or tasks, so it is always safe to fork.
 - Each child gets its own session and process group, and inherits only the descriptors meant for it.
-- When a child exits, the rest of its process group is killed.
+- When a child exits, the rest of its process group is killed. On Linux, so is the rest of its
+  session, because programs such as timeout(1) start groups of their own.
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
@@ -87,6 +88,8 @@ class Zygote:
         self._orders = control.OrderReader(connection)
         self._pids: dict[int, int] = {}  # child number → pid
         self._children: dict[int, int] = {}  # pid → child number
+        self._ended: set[int] = set()
+        """The sessions of exited children in which processes may be left."""
         self._poll = select.poll()
         self._appends = appends.AppendMonitor(self._poll)
 
@@ -150,6 +153,12 @@ class Zygote:
 
     def _execute(self, order: control.Order, fds: list[int]) -> Callable[[], int] | None:
         """Execute one order. Return None in the zygote, and the main function in a new child."""
+        if isinstance(order, control.Find):
+            import shutil
+
+            found = (shutil.which(name, path=order.path) for name in order.programs)
+            self._report(control.Found(tuple(map(bool, found))))
+            return None
         if isinstance(order, control.Kill):
             pid = self._pids.get(order.child)
             # The child has not been reaped yet, so its process id can't have been reused.
@@ -181,7 +190,22 @@ class Zygote:
             pid, status = ended
             if (child := self._children.pop(pid, None)) is not None:
                 del self._pids[child]
+                self._ended.add(pid)
                 self._report(control.Exited(child, status))
+        if self._ended:
+            self._kill_sessions()
+
+    def _kill_sessions(self) -> None:
+        """Kill the adopted orphans in the sessions of exited children.
+
+        The zygote then adopts their children in turn, and kills those when it reaps the parents.
+        """
+        ended, self._ended = self._ended, set()
+        for pid in processes.children(self.pid):
+            with contextlib.suppress(OSError):
+                if pid not in self._children and (session := os.getsid(pid)) in ended:
+                    self._ended.add(session)
+                    os.kill(pid, signal.SIGKILL)
 
     def _kill_group(self, pid: int) -> None:
         # Adopted orphans are skipped, because only a forked child is known to lead its own process

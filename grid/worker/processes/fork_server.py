@@ -100,6 +100,8 @@ class ForkServer:
         self._kills_due_s: dict[int, float] = {}
         self._waiting = trio.CancelScope()
         self._closed = False
+        self._found = trio.Event()
+        self._present: tuple[bool, ...] = ()
         self.ready = trio.Event()
         """An event that is set when the zygote accepts orders, or when it has died."""
         self.gone = trio.Event()
@@ -162,6 +164,7 @@ class ForkServer:
             self.last_error_line()
             os.close(self._stderr)
             self.gone.set()
+            self._found.set()
             self.ready.set()
             self._socket.close()
 
@@ -231,6 +234,20 @@ class ForkServer:
         return number, answer[0].pid if self.sandbox_spec is None else self._outer_pid(
             answer[0].pid
         )
+
+    async def missing(self, programs: tuple[str, ...], path: str) -> list[str]:
+        """Return those of the programs that the zygote's children can't run with this PATH.
+
+        The zygote is asked because a sandbox hides most of the machine. Raises WorkerStartError.
+        """
+        self._found = trio.Event()
+        self._present = ()
+        with trio.move_on_after(START_S_MAX), contextlib.suppress(OSError):
+            orders.send_order(self._socket, orders.Find(programs, path), [])
+            await self._found.wait()
+        if len(self._present) != len(programs):
+            raise WorkerStartError(f"the job's fork server ended: {self.last_error_line()}")
+        return [name for at, name in enumerate(programs) if not self._present[at]]
 
     def _outer_pid(self, inner: int) -> int:
         """Translate a child's process id inside the sandbox to its id outside.
@@ -309,6 +326,9 @@ class ForkServer:
     def _handle(self, report: orders.Report) -> None:
         if isinstance(report, orders.Hello):
             self.ready.set()
+        elif isinstance(report, orders.Found):
+            self._present = report.present
+            self._found.set()
         elif isinstance(report, orders.Forked):
             if self.sandbox_spec is None and report.pid > 0:
                 self._groups[report.child] = report.pid

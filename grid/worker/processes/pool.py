@@ -15,6 +15,8 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import shlex
+import shutil
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -307,6 +309,12 @@ class JobProcesses:
         """
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
 
+    async def require(self, programs: tuple[str, ...]) -> None:
+        """Raise WorkerStartError unless the job's processes can run each of these programs."""
+        path = self._setup.env.get("PATH", os.defpath)
+        if missing := await (await self._ready_server()).missing(programs, path):
+            raise WorkerStartError(await trio.to_thread.run_sync(_why_missing, missing[0], path))
+
     async def start_worker(self, gpu: bool = False, devices: tuple[str, ...] = ()) -> Child:
         """Fork a worker, and return it once it is ready. Raises WorkerStartError.
 
@@ -444,6 +452,15 @@ class JobProcesses:
                 trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._removals
             )
             self._nursery.start_soon(in_thread, trees.remove, Path(child.root))
+
+
+def _why_missing(program: str, path: str) -> str:
+    """Explain why a job can't run a program, given the job's PATH."""
+    if found := shutil.which(program, path=path):
+        folder = shlex.quote(os.path.dirname(os.path.realpath(found)))
+        return f"the sandbox hides the program {program}: to show it, join with --share {folder}"
+    where = "" if "/" in program else ", or is not on the peer's PATH"
+    return f"the program {program} is not installed{where}"
 
 
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:

@@ -1,0 +1,13 @@
+"""Runs a job that consists of shell commands, as in `grid submit --each '*.txt' -- gzip {}`.
+
+Such a job is an ordinary Python job whose script calls `driver.main`. It therefore survives the
+loss of machines in the same way as any other job. `grid.packing.commands` prepares it.
+
+- `plan.py` defines the list of commands that is sent with the job. Start there.
+- `driver.py` maps the commands over the grid, and prints their output in order.
+- `task.py` runs one command as a task, with its own copies of its input files.
+- `process.py` starts the command's process and captures what it prints.
+
+The script and the recorded results of a running job name `driver.main`, `task.run` and the classes
+of their results, so these must not be moved or renamed.
+"""

@@ -1,0 +1,84 @@
+"""The script of a job of commands, which runs them with `grid.map` and reports their outcomes.
+
+Everything that it prints follows from the plan and the tasks' results, in the order of the items.
+When another machine takes the job over, its run of this script therefore prints the same bytes.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import sys
+from functools import partial
+from typing import Final
+
+from grid.api import calls
+from grid.api.commands import plan, process, task
+from grid.api.errors import TaskTimeout
+from grid.api.folders import folder
+
+FAILED: Final = 1
+"""The exit status of a job in which some items have failed."""
+GRID_FAILED: Final = 125
+"""The status of a command that the grid could not run to its end, for example for lack of
+memory.
+"""
+TIMEOUT_GRACE_S: Final = 60.0
+"""A task stops its command at the time limit by itself, so that the output up to then is kept. The
+peer kills the task only this much later, which also leaves time to fetch the command's inputs.
+"""
+
+
+def main() -> int:
+    """Run all commands of the plan, and return the job's exit status."""
+    with open(task.fetch(plan.PLAN), encoding="ascii") as file:
+        settings = plan.Settings(*json.loads(file.readline()))
+        lines = file.readlines()
+    assert folder.current is not None, "a job of commands has no copy of its folder"
+    conflicts: list[str] = []
+    folder.current.copy.arrivals.conflicts = conflicts
+    options = calls.options(
+        pure=False,
+        task_timeout=settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None,
+    )
+    results = options.map(partial(task.run, settings), lines, return_exceptions=True)
+    failures: list[str] = []
+    status = removed = 0
+    for line, result in zip(lines, results, strict=True):
+        if isinstance(result, Exception):
+            status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
+            result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
+        status, why, out, err = result.ended
+        for stream, data in ((sys.stdout, out), (sys.stderr, err)):
+            stream.buffer.write(data)
+            stream.buffer.flush()
+        removed += result.removed
+        if conflicts and not status:
+            status = FAILED
+            why = (
+                f"its change to {_quoted(conflicts[0])} is lost: another command changed that file"
+            )
+        conflicts.clear()
+        if status and settings.has_items:
+            item = plan.Call(*json.loads(line)).item
+            failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
+        elif why:
+            _say(why)
+    if removed:
+        _say(f"{removed:,} of the input files were removed, but only from the job's copies")
+    if failures:
+        _say("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
+        return FAILED
+    return status
+
+
+def _quoted(text: str) -> str:
+    """Return `text` on one line, in a form that bash reads as the same bytes."""
+    if text.isprintable():
+        return shlex.quote(text)
+    return "$'" + repr(os.fsencode(text) + b'"')[2:-2] + "'"
+
+
+def _say(text: str) -> None:
+    print(f"grid: {text}", file=sys.stderr)

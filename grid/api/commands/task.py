@@ -1,0 +1,110 @@
+"""Runs one command as a task, in the worker's copy of the job's folder.
+
+Files that all commands share are part of that copy, which the worker resets after every task (see
+`grid.api.folders.folder`). A command's own input files are not, because every machine would then
+need all of them. The task fetches them and copies them into place. They are real files and not
+links, because programs such as gzip refuse links, and others change their input.
+
+Afterwards, the task removes each copy that the command has left unchanged. The worker then sees
+only the command's outputs and changed inputs, and sends those with the result. A retry makes new
+copies, so every attempt sees the inputs as they were submitted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import sys
+import time
+from functools import partial
+from typing import Final, NamedTuple
+
+from grid.api.commands import plan, process
+from grid.api.errors import GridError
+from grid.api.session.current import current
+from grid.ipc import wire
+
+FETCH_PAUSES_S: Final = (2.0, 8.0, 30.0)
+"""The pauses between attempts to fetch an input. While a job moves to another machine, its inputs
+may be hard to find.
+"""
+
+
+class Result(NamedTuple):
+    """The result of a command's task."""
+
+    ended: process.Ended
+    removed: int = 0
+    """The number of its own input files that the command has removed."""
+
+
+def run(settings: plan.Settings, line: str) -> Result:
+    """Run the command that this line of the plan describes.
+
+    A failure is returned as a result, so that the command's output and files arrive whole. If the
+    command has retries left, GridError is raised instead, which makes the grid run it again. Raises
+    GridError or OSError if an input can't be fetched or copied.
+    """
+    call = plan.Call(*json.loads(line))
+    created: list[str] = []
+    copies: dict[str, tuple[int, ...] | None] = {}
+    removed = 0
+    try:
+        for folder in (*call.folders, *map(os.path.dirname, call.files)):
+            _create(folder, created)
+        for path, mode in call.files.items():
+            source = fetch(plan.input_name(path))
+            shutil.copyfile(source, path)
+            os.chmod(path, mode)
+            os.utime(path, ns=(os.stat(source).st_mtime_ns,) * 2)
+            copies[path] = _state(path)
+        program = sys.executable if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
+        stdin = fetch(plan.STDIN) if settings.has_stdin else os.devnull
+        ended = process.execute([program, *call.argv[1:]], stdin, settings.timeout_s)
+    finally:
+        for path in call.files:
+            state = _state(path)
+            removed += state is None
+            # A file that is missing from `copies` was copied only in part.
+            if state is not None and state == copies.get(path, state):
+                with contextlib.suppress(PermissionError):
+                    os.unlink(path)
+        for folder in reversed(created):
+            with contextlib.suppress(OSError):  # The folder holds output.
+                os.rmdir(folder)
+    if ended.status and current().task[2] < settings.retries:
+        raise GridError(ended.why or f"exit status {ended.status}")
+    return Result(ended, removed)
+
+
+def fetch(name: str) -> str:
+    """Return the path of a read-only copy of the job's input file `name`. Raises GridError."""
+    session = current()
+    path = os.path.join(session.setup.inputs, name)
+    if os.path.exists(path):
+        return path
+    request = partial(wire.OpenInput, name=name)
+    for pause_s in FETCH_PAUSES_S:
+        with contextlib.suppress(GridError):
+            return session.requests.ask(request).path
+        time.sleep(pause_s)
+    return session.requests.ask(request).path
+
+
+def _create(folder: str, created: list[str]) -> None:
+    """Create a folder and its parents, and add those that were missing to `created`."""
+    if folder and not os.path.isdir(folder):
+        _create(os.path.dirname(folder), created)
+        os.mkdir(folder)
+        created.append(folder)
+
+
+def _state(path: str) -> tuple[int, ...] | None:
+    """Return numbers that change whenever the file does, or None if there is no such file."""
+    try:
+        found = os.lstat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_mode, found.st_size, found.st_mtime_ns, found.st_ctime_ns

@@ -1,0 +1,9 @@
+"""Packs a job that runs a program or a shell script, once or for each of many items.
+
+`grid.api.commands` runs what is packed here.
+
+- `pack.py` chooses the files and writes the submission. Start there.
+- `programs.py` tells commands from Python scripts, and works out how to start a command.
+- `items.py` reads the items of `--each`, `--each-line` and `--array`.
+- `placeholders.py` puts an item into a command's words.
+"""

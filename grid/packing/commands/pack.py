@@ -1,0 +1,345 @@
+"""Packs a command and its items into a submission, as `grid.packing.pack` does for a script.
+
+A job of commands has two kinds of input:
+
+- *Shared files* are the program, the files that it or its fixed arguments name, and those of
+  `--file`. Every command sees them. They go into the job's archive, as far as they fit. The rest
+  is downloaded by every machine that runs a command.
+- A command's *own files* are its item, and the files that its words with placeholders name. Only
+  the machine that runs the command fetches them (see `grid.api.commands.task`).
+
+As for a script, absolute paths and names that begin with a dot are never sent.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import stat
+import sys
+from collections.abc import Container, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from grid.api.commands import plan
+from grid.ipc import patterns, script_header
+from grid.ipc.errors import PackError
+from grid.packing import archive, auto_files, imports, inputs, lock
+from grid.packing.auto_files import FileCollector
+from grid.packing.commands import placeholders, programs
+from grid.packing.commands.placeholders import PLACEHOLDER, Template
+from grid.packing.commands.programs import Program
+from grid.packing.pack import Submission, check_misplaced, check_outside, merge_options
+from grid.packing.path_literals import UNKNOWN
+from grid.protocol import features
+
+SCRIPT: Final = ".grid/commands.py"
+"""The job's script in the archive. It is above the working folder, out of the commands' sight."""
+SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
+EXPANSION: Final = re.compile(r"\$(?:\{[^{}]*\}|\([^()]*\)|\w+)")
+"""Matches the parts of a shell script that are known only when it runs, such as `$1`."""
+
+
+def imports_grid(program: Program) -> bool:
+    """Return whether the program is a Python script that imports `grid`. Raises PackError."""
+    path = Path(program.file)
+    return (
+        program.is_python
+        and imports.walk(path, imports.parse(path)[1], FileCollector(Path.cwd(), path)).uses_grid
+    )
+
+
+def pack_command(
+    program: Program,
+    items: Sequence[str] | None,
+    options: Mapping[str, Any],
+    staging: Path,
+    option_names: Container[str] = (),
+) -> Submission:
+    """Write the files of a job of commands to the folder `staging`, and return its submission.
+
+    The program runs once for each of `items`, or just once if that is None. `options` and
+    `option_names` are as for `pack`, and `options` must include the job's "name". Raises PackError.
+    """
+    cwd, notes = Path.cwd(), list[str]()
+    script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
+    collector = FileCollector(cwd, script)
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    specs = [(spec, cwd) for spec in options.get("files") or ()]
+    merged, locked, code = _python_needs(program, options, collector, python, specs)
+    template = None if items is None else Template(program.words)
+    _collect(program, collector, template is not None)
+    if code:
+        check_misplaced([word for word in program.words if word in option_names], code, notes)
+    given = inputs.find(specs, cwd, notes)
+    sizes = inputs.placed(given)
+    if absolute := [path for path in given.values() if path not in sizes]:
+        raise PackError(
+            f"a command can't open {absolute[0]} on another machine",
+            "give --file a relative path, or share the folder with: grid join --share",
+        )
+    check_outside(collector, sizes, notes)
+    sizes |= {str(path): path.stat().st_size for path in code}
+    archived, large = _choose(collector, sizes, bool(given), notes)
+    # A single command gets real copies of its large files, in place of read-only links.
+    shared = {*archived, *(large if template else ())}
+    own = _OwnFiles(shared, notes)
+    stdin = merged.pop("stdin", None)
+    retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
+    with (staging / "plan").open("w", encoding="ascii") as file:
+        print(json.dumps(plan.Settings(bool(template), bool(stdin), retries, timeout_s)), file=file)
+        if template is None:
+            call = own.call("", [*program.interpreter, *program.words], map(os.path.relpath, large))
+            print(json.dumps(call), file=file)
+        for number, item in enumerate(items or (), 1):
+            assert template is not None
+            argv = [*program.interpreter, *template.command(item, number)]
+            # The folder of an item holds the other items, which this command should not get.
+            paths = [
+                placeholders.fill(path, item, number) + "/." * path.rstrip("/").endswith("{//}")
+                for path in template.paths
+            ]
+            print(json.dumps(own.call(item, argv, paths)), file=file)
+    own.report([*collector.hidden], program.words[1:])
+
+    empty = _folders(collector)
+    above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
+    parents = {os.path.dirname(os.path.abspath(path)) for path in (*shared, *above)}
+    snapshot = archive.FolderSnapshot(
+        [cwd, *empty, *map(Path, parents)], map(Path, archived), empty, []
+    )
+    (staging / "script").write_text(SOURCE)
+    snapshot.substitutes[SCRIPT] = staging / "script"
+    if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
+        snapshot.substitutes[snapshot.name(script)] = runnable
+    snapshot.write(staging / "code.tar")
+    names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
+    names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
+    for path in large if template else ():
+        names[patterns.manifest_name(f"../{snapshot.name(Path(path))}")] = path
+    staged = inputs.stage(names, (), staging)
+    merged.pop("files", None)
+    return Submission(
+        name=str(merged.pop("name")),
+        script=SCRIPT,
+        argv=[name for name in program.required if not (template and PLACEHOLDER.search(name))],
+        code=str(staging / "code.tar"),
+        python=python,
+        lock=locked,
+        manifest=str(staged.manifest),
+        pack_paths=[str(path) for path in staged.packs],
+        env=merged.pop("env", {}),
+        options=merged,
+        notes=notes,
+        cwd=snapshot.name(cwd),
+        lay_out=True,
+        needs=[features.COMMANDS],
+    )
+
+
+def _python_needs(
+    program: Program,
+    options: Mapping[str, Any],
+    collector: FileCollector,
+    python: str,
+    specs: list[tuple[str, Path]],
+) -> tuple[dict[str, Any], str | None, list[Path]]:
+    """Return the job's options, its lock file, and the files of its code.
+
+    A Python script brings its modules, and the packages and options in its header. The header's
+    files are added to `specs`. Any other program gets only the packages of `--with`.
+    """
+    script, merged, found = collector.script, dict(options), imports.Imports()
+    declared: Iterable[str] = ()
+    if program.is_python:
+        text, tree = imports.parse(script)
+        header = script_header.read(script, text)
+        lock.check_python(script, header.requires_python)
+        merged, declared = merge_options(header.options, options), header.dependencies
+        specs += [(spec, script.parent) for spec in header.options.get("files", ())]
+        if merged.get("stdin"):
+            merged["stdin"] = str(script.parent / merged["stdin"])
+        found = imports.walk(script, tree, collector)
+        if found.uses_grid:
+            raise PackError(
+                f"{script.name} imports grid, so it can't run once for each item",
+                "have the script call grid.map, and submit it by itself",
+            )
+    shown = Path(os.path.relpath(script))
+    wanted = lock.requirements(shown, [*declared, *merged.pop("with", ())])
+    imports.check_before(shown, found, wanted)
+    locked = lock.resolve(wanted, python) if wanted else None
+    if locked is not None:
+        imports.check_after(shown, found, wanted, locked)
+    return merged, locked, [script, *found.files] if program.file else []
+
+
+def _collect(program: Program, collector: FileCollector, has_items: bool) -> None:
+    """Give the collector all text that may name shared files."""
+    scripts = placeholders.shell_scripts(program.words)
+    for word in program.words[0 if program.file else 1 :]:
+        if not (has_items and PLACEHOLDER.search(word)):
+            collector.take_argument(word)
+    if _is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
+        scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
+    for script in scripts:
+        for word in dict.fromkeys(placeholders.paths_in(EXPANSION.sub(UNKNOWN, script))):
+            if has_items and PLACEHOLDER.search(word):
+                continue
+            if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
+                collector.take(word, collector.cwd)
+
+
+def _choose(
+    collector: FileCollector, sizes: Mapping[str, int], has_files: bool, notes: list[str]
+) -> tuple[list[str], list[str]]:
+    """Return the shared files that go into the archive, and those that are too large for it.
+
+    The files in `sizes`, and those that are arguments, are sent whatever their size. A file that a
+    script merely mentions is sent only if it fits. `has_files` means that `--file` was given.
+    """
+    archived, room = archive.fit(sizes, archive.BYTES_MAX)
+    chosen, sent, omitted = collector.choose(room, sizes)
+    large = dict.fromkeys(sorted(sizes.keys() - archived))
+    for group in omitted:
+        label = shlex.quote(group.label.rstrip("/"))
+        if Path(group.path) in collector.argument_paths:
+            large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
+            sent.append(group)
+        elif group.is_listed and not has_files:
+            raise PackError(
+                f"the command names {auto_files.listed([group])}, "
+                "which is too large to send automatically",
+                f"add --file {label}",
+            )
+        else:
+            notes.append(
+                f"too large to send automatically: {auto_files.listed([group])}; to send it, "
+                f"add --file {label}"
+            )
+    if sent:
+        notes.append(f"sent with the job: {auto_files.listed(sent)}")
+    packed = dict.fromkeys([*archived, *chosen])
+    return [*packed], [path for path in large if path not in packed]
+
+
+def _folders(collector: FileCollector) -> set[Path]:
+    """Return the folders that exist for every command, even if none of their files is sent.
+
+    These are the folders that the command names, and the empty folders in the working folder. A
+    program may expect to write into those without being told.
+    """
+    named = {Path(auto_files.fixed_prefix(path)) for path in collector.groups}
+    empty = {
+        path
+        for path in collector.cwd.iterdir()
+        if not path.name.startswith(".") and os.path.isdir(path) and _is_empty(path)
+    }
+    return {*collector.folders, *filter(os.path.isdir, named), *empty}
+
+
+def _is_empty(folder: Path) -> bool:
+    try:
+        with os.scandir(folder) as entries:
+            return all(entry.name.startswith(".") for entry in entries)
+    except OSError:
+        return False
+
+
+def _is_shell_script(program: Program) -> bool:
+    return any(programs.SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
+
+
+def _runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | None:
+    """Return a copy of the program that will run, or None if the program runs as it is."""
+    copy = staging / "program"
+    if not program.interpreter and not os.stat(program.file).st_mode & stat.S_IXUSR:
+        shutil.copy2(program.file, copy)
+        copy.chmod(copy.stat().st_mode | stat.S_IXUSR)
+    elif _is_shell_script(program) and programs.first_line(program.file).endswith(b"\r\n"):
+        text = Path(program.file).read_bytes().removeprefix(b"\xef\xbb\xbf")
+        copy.write_bytes(text.replace(b"\r\n", b"\n"))
+        shutil.copystat(program.file, copy)
+        name = os.path.relpath(program.file)
+        notes.append(f"{name} has Windows line ends: the job's copy has Unix ones")
+    else:
+        return None
+    return copy
+
+
+class _OwnFiles:
+    """Finds each command's own files. Paths are relative to the working folder."""
+
+    def __init__(self, shared: Container[str], notes: list[str]) -> None:
+        self.files: dict[str, int] = {}
+        """Maps the own files of all commands to their sizes."""
+        self.folders: set[str] = set()
+        self._shared = shared
+        self._notes = notes
+        self._cwd = os.getcwd()
+        self._count = 0
+        self._hidden: list[str] = []
+        self._absolute: list[str] = []
+
+    def call(self, item: str, argv: list[str], words: Iterable[str]) -> plan.Call:
+        """Return the plan's entry for a command. `words` are the texts that may name its files.
+
+        A folder's content is sent too, unless its word ends with "/.". For a word that names no
+        file, only the folder above it is created, because the word may name an output.
+        """
+        files: dict[str, int] = {}
+        folders: dict[str, None] = {}
+        for word in filter(None, words):
+            path = os.path.normpath(word)
+            if os.path.isabs(path) or auto_files.is_hidden(path):
+                unsent = self._absolute if os.path.isabs(path) else self._hidden
+                unsent += [path] if not unsent and os.path.exists(path) else []
+                continue
+            is_folder = os.path.isdir(path)
+            folder = path if is_folder else os.path.dirname(path)
+            if os.path.basename(folder).strip(".") and os.path.isdir(folder):
+                folders[folder] = None
+            if os.path.isfile(path):
+                self._add(path, files)
+            elif folder in folders and is_folder and not word.endswith("/."):
+                for name, _ in patterns.walk(path):
+                    self._add(os.path.join(path, name), files)
+        self.folders.update(folders)
+        return plan.Call(item, argv, files, [*folders])
+
+    def _add(self, path: str, files: dict[str, int]) -> None:
+        if os.path.normpath(os.path.join(self._cwd, path)) in self._shared:
+            return
+        self._count += 1
+        if self._count > inputs.FILES_MAX:
+            raise PackError(
+                f"the commands name more than {inputs.FILES_MAX:,} input files",
+                "send the files that they share with --file",
+            )
+        found = os.stat(path)
+        files[path], self.files[path] = found.st_mode & 0o777 | stat.S_IRUSR, found.st_size
+
+    def report(self, hidden: list[str], arguments: list[str]) -> None:
+        """Add a note for each reason why files are not sent, with the first such file.
+
+        `hidden` lists further dotfiles, and `arguments` are checked for further absolute paths.
+        """
+        for path in [*self._hidden, *map(os.path.relpath, hidden)][:1]:
+            self._notes.append(
+                f"not sent because its name begins with a dot: {path}: "
+                "copy it to another name to have it sent"
+            )
+        typed = [
+            word
+            for word in arguments
+            if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
+            if word.strip("/") and os.path.exists(word)
+        ]
+        for path in [*self._absolute, *typed][:1]:
+            self._notes.append(
+                f"not sent because its path is absolute: {path}: "
+                "use a relative path, unless each machine shares it (grid join --share)"
+            )

@@ -1,0 +1,120 @@
+"""Tells commands from Python scripts, and works out how a command is started on other machines.
+
+A file is judged by its name and its first line, as the kernel judges it, and never by its text. A
+file that nothing marks as another kind of program is a Python script.
+
+A script is started through its interpreter, so it needs no executable bit. The interpreter is then
+the program that a machine must have.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from grid.api.commands.plan import JOB_PYTHON
+
+PYTHON_SUFFIXES: Final = (".py", ".pyw", ".ipynb")
+SHELL_SUFFIXES: Final = (".sh", ".bash")
+DEFAULT_SHELL: Final = "bash"
+"""The interpreter of a shell script without a `#!` line. Such scripts often use bash's syntax."""
+SHELL: Final = re.compile(r"(ba|da|k|z|a)?sh")
+"""Matches the names of shells."""
+RUNS_PYTHON: Final = re.compile(r".*python.*|pypy.*|uvx?|pipx|pip-run|hatch|pdm|grid")
+"""Matches the names of programs that mark a file as Python if they appear in its `#!` line."""
+COMPILED: Final = (b"\x7fELF", b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe")
+"""The first bytes of compiled programs on Linux and macOS."""
+LINE_BYTES_MAX: Final = 4096
+"""This much of a file's first line is read. Linux itself reads 256 bytes."""
+
+
+class Program(NamedTuple):
+    """A command, with what it takes to start it."""
+
+    words: list[str]
+    """The program, or the script, and its arguments."""
+    interpreter: Sequence[str] = ()
+    """The words that precede `words` when the command is started."""
+    file: str = ""
+    """The path of the program or script, if it is sent with the job."""
+    required: Sequence[str] = ()
+    """The programs that a machine must have, as names on PATH or as absolute paths."""
+
+    @property
+    def is_python(self) -> bool:
+        """True for a Python script, which runs with the job's Python and packages."""
+        return JOB_PYTHON in self.interpreter[:1]
+
+
+def is_python_script(path: str) -> bool:
+    """Return whether the file at `path` is to be read as Python."""
+    if path.endswith(PYTHON_SUFFIXES):
+        return True
+    line = first_line(path)
+    if interpreter := _shebang(line):
+        return any(RUNS_PYTHON.fullmatch(os.path.basename(word)) for word in interpreter)
+    return not line.startswith(COMPILED) and not path.endswith(SHELL_SUFFIXES)
+
+
+def is_marked(path: str) -> bool:
+    """Return whether a file's name or first line says that it is a program or a script."""
+    return path.endswith((*PYTHON_SUFFIXES, *SHELL_SUFFIXES)) or first_line(path).startswith(
+        (b"#!", *COMPILED)
+    )
+
+
+def program_of(words: list[str]) -> Program:
+    """Return the way to start the command that consists of `words`."""
+    first, *rest = words
+    if first in ("python", "python3"):
+        flags = [word for word in rest[:1] if word in ("-u", "-O", "-OO", "-B")]
+        if os.path.isfile(script := "".join(rest[len(flags) :][:1])):
+            return _sent(script, rest[len(flags) + 1 :], [JOB_PYTHON, *flags])
+    line = first_line(first)
+    if not os.path.isfile(first) or _is_installed(first, line):
+        return Program(words, required=[first])
+    if is_python_script(first):
+        return _sent(first, rest, [JOB_PYTHON])
+    if line.startswith(COMPILED):
+        return _sent(first, rest, [])
+    interpreter = _shebang(line) or [DEFAULT_SHELL]
+    # `env` finds the real interpreter, which follows its options and variables.
+    found = [word for word in interpreter[1:] if not word.startswith("-") and "=" not in word]
+    required = [interpreter[0], *(found[:1] if os.path.basename(interpreter[0]) == "env" else ())]
+    return _sent(first, rest, interpreter)._replace(required=required)
+
+
+def first_line(path: str) -> bytes:
+    """Return the first line of a regular file, or b"" if there is no such readable file."""
+    if os.path.isfile(path):
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            return file.readline(LINE_BYTES_MAX).removeprefix(b"\xef\xbb\xbf")
+    return b""
+
+
+def _sent(path: str, arguments: list[str], interpreter: list[str]) -> Program:
+    relative = os.path.relpath(path)
+    word = relative if relative.startswith("../") else f"./{relative}"
+    return Program([word, *arguments], interpreter, os.path.abspath(path))
+
+
+def _is_installed(path: str, line: bytes) -> bool:
+    """Return whether a path names a program that belongs to this machine, and not to the job."""
+    if not os.path.isabs(path) or not os.path.relpath(path).startswith("../"):
+        return False
+    return line.startswith(COMPILED) or os.path.dirname(path) in os.get_exec_path()
+
+
+def _shebang(line: bytes) -> list[str]:
+    """Return the words of a `#!` line, or [] for any other line."""
+    if not line.startswith(b"#!"):
+        return []
+    text = os.fsdecode(line[2:])
+    try:
+        return shlex.split(text)
+    except ValueError:
+        return text.split()
