@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from simulations import scenario, world
-from simulations.experiments import sabotage, scale
+from simulations.experiments import sabotage, scale, shares
 
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time."
@@ -119,6 +119,18 @@ def saboteurs(
             print(_failure(failed), file=sys.stderr)
             raise typer.Exit(1)
         print(sabotage.line(kind, found, tasks), flush=True)
+
+
+@app.command("shares")
+def measure_shares(owners: int = 10, peers: int = 50, seconds: float = 60, seed: int = 1) -> None:
+    """Measure how a busy grid divides its slots among owners."""
+    report = shares.run(owners, peers, seconds, seed)
+    for name, value in report.counters.items():
+        if name == "busy" or name.startswith("share "):
+            print(f"{name:10} {value:7.1%}")
+    for text in report.violations:
+        print(text, file=sys.stderr)
+    raise typer.Exit(0 if report.ok else 1)
 
 
 def _failure(report: world.Report) -> str:

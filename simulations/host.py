@@ -13,9 +13,11 @@ network is therefore cut first, its disk refuses writes, and its home is moved o
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import shutil
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -170,7 +172,27 @@ class Host(Machine):
             lambda error: self.setting.violation(f"a child on {self.name} broke", error),
         )
         self._pool.before = self._before
+        self._pool.leased = self._check_gpus
         return self._pool
+
+    def _check_gpus(self) -> None:
+        """Check that the living workers, whether busy or idle, fit on this machine's GPUs."""
+        setting = self.setting
+        setting.count("gpu workers")
+        parts = defaultdict[str, list[float]](list)
+        for child in self.children:
+            if child.devices and not child.exited.is_set():
+                asked = setting.scenario.job[int(child.name.removeprefix("job"))].gpus
+                if len(set(child.devices)) != math.ceil(asked):
+                    setting.violation(
+                        f"{child.name} asks for {asked} GPUs, and got {child.devices}"
+                    )
+                for device in child.devices:
+                    parts[device].append(min(1.0, asked))
+        for device, given in parts.items():
+            setting.count("shared gpus", len(given) > 1)
+            if math.fsum(given) > 1:
+                setting.violation(f"GPU {device} of {self.name} is given out in parts of {given}")
 
     def _before(self, step: str) -> None:
         if step == self.fails_at:
@@ -276,6 +298,9 @@ class Host(Machine):
 
     def _reported(self, report: dict[str, Any]) -> None:
         if report.get("event") == "ready":
+            assert self.peer is not None
+            devices = map(str, range(self.setting.scenario.gpus))
+            self.peer.services.slots.gpus.devices = tuple(devices)
             self.ready.set()
 
     def crash(self, *, power: bool = False, silent: bool | None = None) -> None:

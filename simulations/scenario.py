@@ -28,6 +28,9 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     alone_after_s: float = 10.0
     retries: int = 0
     verify: str = "none"
+    cpus: int = 1
+    gpus: float = 0.0
+    priority: int = 0
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -85,6 +88,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `steady` means that no fault in this scenario may cause a job to change its leader.
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.
+    - `gpus` is the number of GPUs that each machine offers.
     - `expects` names counters of the report that must not stay zero. A world in which its faults
       never struck would otherwise pass without having tested anything.
     """
@@ -100,6 +104,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     small_batches: bool = False
     in_swarm: bool = True
     steady: bool = False
+    gpus: int = 0
     expects: tuple[str, ...] = ()
     without_udp: tuple[int, ...] = ()
     site: tuple[Site, ...] = ()

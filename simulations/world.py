@@ -91,32 +91,36 @@ class World(Scene):
         )
         async with trio.open_nursery() as self.nursery:
             await self._begin()
-            async with trio.open_nursery() as troubles:
-                for number, job in enumerate(self.scenario.job):
-                    self.nursery.start_soon(self._submit, number, job)
-                for number, fault in enumerate(self.scenario.fault):
-                    troubles.start_soon(
-                        faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options))
-                    )
-                await self.until(self._all_final, self.scenario.faults_s)
-                troubles.cancel_scope.cancel()
-            await faults.heal(self)
-            self.healed = True
-            for host in self.hosts:
-                if not host.up:
-                    host.start(self.nursery)
-            await self.until(lambda: all(host.ready.is_set() for host in self.hosts), READY_S)
-            if not await self.until(self._all_final, self.scenario.settle_s):
-                for each in self.jobs:
-                    if not each.outcomes:
-                        self.violation(
-                            f"job {each.number} is not final {self.scenario.settle_s:g} s after all healed"
-                        )
-                        self.checks.explain(each)
-            else:
-                await self.checks.agreement(AGREE_S)
-            await self._end()
+            await self.play()
             self.nursery.cancel_scope.cancel()
+
+    async def play(self) -> None:
+        """Submit the jobs, inject the faults, and check the outcome. All machines are up."""
+        async with trio.open_nursery() as troubles:
+            for number, job in enumerate(self.scenario.job):
+                self.nursery.start_soon(self._submit, number, job)
+            for number, fault in enumerate(self.scenario.fault):
+                troubles.start_soon(
+                    faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options))
+                )
+            await self.until(self._all_final, self.scenario.faults_s)
+            troubles.cancel_scope.cancel()
+        await faults.heal(self)
+        self.healed = True
+        for host in self.hosts:
+            if not host.up:
+                host.start(self.nursery)
+        await self.until(lambda: all(host.ready.is_set() for host in self.hosts), READY_S)
+        if not await self.until(self._all_final, self.scenario.settle_s):
+            for each in self.jobs:
+                if not each.outcomes:
+                    self.violation(
+                        f"job {each.number} is not final {self.scenario.settle_s:g} s after all healed"
+                    )
+                    self.checks.explain(each)
+        else:
+            await self.checks.agreement(AGREE_S)
+        await self._end()
 
     async def _begin(self) -> None:
         for host in self.hosts:
@@ -169,6 +173,9 @@ class World(Scene):
                 "retries": spec.retries,
                 "seed": number,
                 "verify": spec.verify,
+                "cpus": spec.cpus,
+                "gpus": spec.gpus,
+                "priority": spec.priority,
             },
         }
 

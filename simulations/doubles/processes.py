@@ -48,6 +48,12 @@ class SimChild:
 
     def __init__(self, role: str, rng: random.Random, slowness: Callable[[], float]) -> None:
         self.role = role
+        self.job = ""
+        """The id of the child's job, in hex."""
+        self.name = ""
+        """The name of that job."""
+        self.devices: tuple[str, ...] = ()
+        """The GPUs that the child may use."""
         self.rng = rng
         self.slowness = slowness
         self.pid = 0
@@ -223,9 +229,13 @@ class SimProcesses:
         self._nursery = nursery
         self._closed = False
 
-    async def start_worker(self, gpu=False, devices=()) -> SimChild:
+    async def start_worker(self, gpu: bool = False, devices: tuple[str, ...] = ()) -> SimChild:
         """See `JobProcesses.start_worker`."""
-        return await self._start("worker", self._setup, -1, -1)
+        child = await self._start("worker", self._setup, -1, -1)
+        child.devices = devices
+        if devices:
+            self._pool.leased()
+        return child
 
     async def start_driver(
         self,
@@ -252,7 +262,7 @@ class SimProcesses:
             child.die(-9)
             raise
         pool.started += 1
-        child.pid = pool.started
+        child.pid, child.job, child.name = pool.started, setup.job, setup.job_name
         self.children.append(child)
         if role == "driver":
             setup = with_root(setup, f"driver-{child.pid}")
@@ -303,6 +313,8 @@ class SimPool:
         """Called before the steps "workspace", "worker" and "driver". It raises if the step
         fails.
         """
+        self.leased: Callable[[], None] = lambda: None
+        """Called when a worker with GPUs has started."""
         self._jobs: list[SimProcesses] = []
         self._nursery: trio.Nursery | None = None
 

@@ -20,6 +20,7 @@ from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
 from grid.replication.state.events import Output
 from grid.scheduler.tasks.claims import ClaimTable
+from grid.worker.sharing.gpus import Gpus
 from simulations.doubles.disk import LifeDisk
 
 
@@ -127,6 +128,17 @@ def requeues_claimed() -> AbstractContextManager[None]:
     return _replaced(ClaimTable, "sweep", forgetful)
 
 
+def frees_idle_gpus() -> AbstractContextManager[None]:
+    """A machine gives away the GPU of an idle worker, and lets that worker live."""
+    take: Callable[..., Any] = Gpus.take
+
+    def careless(self: Gpus, *asked: Any) -> Any:
+        self.release(lease for lease in self.leases if lease.is_spare)
+        return take(self, *asked)
+
+    return _replaced(Gpus, "take", careless)
+
+
 def _home(kind: type, name: str) -> type:
     """Return the class that defines the method `name`, which is `kind` or one of its bases."""
     return next(each for each in kind.__mro__ if name in each.__dict__)
@@ -140,6 +152,7 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "votes twice": votes_twice,
     "releases stdout early": releases_early,
     "requeues a claimed range": requeues_claimed,
+    "frees the GPU of an idle worker": frees_idle_gpus,
 }
 WHERE: dict[str, str] = {
     "drops an fsync": "blackout",
@@ -149,4 +162,5 @@ WHERE: dict[str, str] = {
     "votes twice": "elections",
     "releases stdout early": "leaders",
     "requeues a claimed range": "quiet",
+    "frees the GPU of an idle worker": "gpus",
 }
