@@ -5,19 +5,20 @@ everything again. This module compares the new output with the output that was a
 by line, and drops each line that is the same. A repeatable script therefore continues at exactly
 the byte where it stopped.
 
-Output that was shown can't be taken back, even if the new output differs from it. Nor can we tell
-whether a differing line is a variant of the old one, such as a timestamp, or is news, such as the
-job's result. Every differing line is therefore shown, and `differs` is set so that the caller can
-notify the user. The invariant: only text that the user has already seen is dropped.
+Output that was shown can't be taken back, even if the new output differs from it. `differs` is then
+set, so that the caller can notify the user. A line that differs only in its numbers, such as a
+timestamp or a duration, is taken for a repetition. Any other line may be news, such as a traceback,
+and is shown.
 
-For example, "took 10 s" and "a" were shown, and the new run prints "took 9 s", "a" and "b". The
-user sees "took 10 s", "a", "took 9 s" and "b".
+For example, "took 10 s" and "waiting" were shown, and the new run prints "took 9 s" and "sum 7".
+The user sees "took 10 s", "waiting" and "sum 7".
 
 This module does no I/O.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -27,6 +28,8 @@ LINE_BYTES_MAX: Final = 64 << 10
 """The most that is kept of a line's repeated start, and the furthest that we look for the end of a
 differing line. If that line is longer, the comparison ends and all further output is shown.
 """
+NUMBER: Final = re.compile(rb" *\d[\d.]*")
+"""A number, with any spaces that align it."""
 
 
 class ReplayedOutput:
@@ -52,6 +55,8 @@ class ReplayedOutput:
         """The position and the bytes of the part of the earlier output that was read last."""
         self._line = b""
         """The start of the current line, which was dropped because it has been the same so far."""
+        self._undecided = b""
+        """The rest of that line, if it is unfinished and differs only in its numbers so far."""
         self._in_new_line = False
         """True while the rest of a differing line is being shown."""
         self._has_added = False
@@ -61,6 +66,7 @@ class ReplayedOutput:
         """Take the script's next bytes, and return what should be shown."""
         if self.at >= self.length:
             return data
+        data, self._undecided = self._undecided + data, b""
         if not self._in_new_line and self._is_repeated(data):
             return self._drop_repeated(data)
         return b"".join(map(self._feed_line, data.splitlines(keepends=True)))
@@ -71,7 +77,22 @@ class ReplayedOutput:
         if not self._in_new_line and self.at < self.length:
             if self._is_repeated(part):
                 return self._drop_repeated(part)
-            start = self._begin_new_line()
+            old = self._shown(self.at, min(LINE_BYTES_MAX, self.length - self.at))
+            old = old[: old.find(b"\n") + 1]
+            self.differs = True
+            before, now = (NUMBER.sub(b"0", self._line + each) for each in (old, part))
+            is_variant = bool(old) and before.startswith(now.rstrip(b" "))
+            if is_variant and not part.endswith(b"\n") and len(part) < LINE_BYTES_MAX:
+                self._undecided = part
+                return b""
+            self.at = self.at + len(old) if old else self.length
+            start, self._line = self._line, b""
+            if is_variant and part.endswith(b"\n"):
+                return b""
+            # The earlier output may end in the middle of a line.
+            if not self._has_added and self._shown(self.length - 1, 1) not in (b"\n", b""):
+                start = b"\n" + start
+            self._has_added = True
         self._in_new_line = not part.endswith(b"\n")
         return start + part
 
@@ -89,15 +110,6 @@ class ReplayedOutput:
         # The earlier output may end in the middle of a line. If other lines have been shown since,
         # that line has to begin again.
         return self._line + new if self.at == self.length and self._has_added else new
-
-    def _begin_new_line(self) -> bytes:
-        """Skip the rest of the earlier line, and return the bytes that begin its replacement."""
-        end = self._shown(self.at, min(LINE_BYTES_MAX, self.length - self.at)).find(b"\n")
-        self.at = self.length if end < 0 else self.at + end + 1
-        is_open = not self._has_added and self._shown(self.length - 1, 1) not in (b"\n", b"")
-        start, self._line = self._line, b""
-        self.differs = self._has_added = True
-        return b"\n" + start if is_open else start
 
     def _shown(self, at: int, size: int) -> bytes:
         """Like `_read`, but read ahead, so that many short lines don't cost a file access each."""
@@ -125,7 +137,7 @@ class ReplayedOutput:
     def skip_to(self, length: int) -> None:
         """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
         self.at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
-        self._line = b""
+        self._line = self._undecided = b""
         self.differs = self._in_new_line = False
 
     def end(self) -> None:

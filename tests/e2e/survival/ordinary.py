@@ -41,8 +41,6 @@ class Script:
     again: set[str] = field(default_factory=set)
     stderr: str = ""
     files: dict[str, str] = field(default_factory=dict)
-    differing: str = ""
-    """A regular expression for the lines that the second run prints differently, before `out`."""
 
 
 ORDINARY = {
@@ -352,7 +350,6 @@ half()
 print("sum", first + sum(grid.map(work, range(20, 40))))
 """,
         "sum 780\n",
-        differing=r"began [\d.]+\nwent on [\d.]+\n",
     ),
     "clock as an argument": Script(
         """

@@ -11,7 +11,6 @@ finished.
 from __future__ import annotations
 
 import contextlib
-import re
 import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -148,9 +147,10 @@ def at_half(each: Ended, witness: Peer) -> bool:
 def test_replay_runs_nothing_twice_that_had_ended(ended: dict[str, Ended], name: str) -> None:
     script, each = ALL[name], ended[name]
     assert each.released.endswith("half\n")
-    expected = re.escape(each.released) + script.differing + re.escape(script.out)
-    assert each.done.status == 0, (each.done, each.stderr)
-    assert re.fullmatch(expected, each.done.out), (each.done, each.stderr)
+    assert (each.done.status, each.done.out) == (0, each.released + script.out), (
+        each.done,
+        each.stderr,
+    )
     wasted = each.job.wasted()
     why = [note for note in each.job.diary.notes() if note.task in wasted]
     assert wasted == script.again, (each.job.losses, why, each.job.logs())

@@ -33,14 +33,20 @@ def test_replay_ends_where_the_shown_part_ended() -> None:
 
 
 def test_only_the_line_that_differs_is_shown_again() -> None:
-    assert replay(b"at 12:00\none\ntw", [b"at 1", b"3:37\none\ntwo\n"]) == (
-        b"at 12:00\none\ntw\nat 13:37\ntwo\n",
+    assert replay(b"on desk\none\ntw", [b"on ", b"lab\none\ntwo\n"]) == (
+        b"on desk\none\ntw\non lab\ntwo\n",
         True,
     )
 
 
+def test_line_with_another_timestamp_is_not_shown_again() -> None:
+    parts = [b"at 1", b"3:37", b"\none\ntwo\n"]
+    assert replay(b"at 12:00\none\ntw", parts) == (b"at 12:00\none\ntwo\n", True)
+
+
 def test_line_after_a_shorter_line_is_not_lost() -> None:
-    assert replay(b"took 10 s\n", [b"took 9 s\n42\n"]) == (b"took 10 s\ntook 9 s\n42\n", True)
+    assert replay(b"took 10 s\n", [b"took  9 s\n42\n"]) == (b"took 10 s\n42\n", True)
+    assert replay(b"took 10 s\n", [b"took 9 s\n42\n"]) == (b"took 10 s\n42\n", True)
 
 
 def test_result_is_not_lost_if_fewer_lines_precede_it() -> None:
