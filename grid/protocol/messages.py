@@ -115,6 +115,17 @@ class PolicyChanged(Message, tag=95, frozen=True):
     policy: Policy
 
 
+class Resting(Message, tag=97, frozen=True):
+    """Tells a connected peer that the sender has begun or ceased to rest (see `grid.peer.rest`).
+
+    It is sent only to peers with the feature `REST`.
+    """
+
+    rests: bool
+    departs: bool = False
+    """True if the sender is about to leave the grid, so that its blobs need copies elsewhere."""
+
+
 # ---- stealing ----
 
 
@@ -280,6 +291,10 @@ class Claims(Message, tag=15, frozen=True):
     """The reason why the helper cannot run the job's tasks, if any. `grid explain` shows it."""
     installing: bool = False
     """True while the helper is still installing the job's packages."""
+    returned: tuple[tuple[int, int, int], ...] = ()
+    """The ranges (stage, lo, hi) that the helper has just given up. The leader queues them at once.
+    A leader of an earlier release does so when it finds that no helper lists them.
+    """
 
 
 class Beat(Message, tag=59, frozen=True):
@@ -731,6 +746,7 @@ AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
     | PolicyChanged
+    | Resting
     | Steal
     | Give
     | Needs

@@ -128,6 +128,21 @@ class TaskRunner:
                 elif self._runs_long(stage):
                     worker.end("dropped")
 
+    def surrender(self) -> list[TaskRange]:
+        """Remove and return the waiting tasks that this machine will not run.
+
+        These are all of them while it rests, and otherwise those that it would not finish.
+        """
+        works = [
+            work
+            for work in (*self.queue.ranges(), *self.fetches)
+            if self.slots.rests_because or self._would_outlast(work.stage)
+        ]
+        for work in works:
+            self.queue.remove(*work)
+            self.fetches.remove(*work)
+        return works
+
     def remove(self, stages: list[int]) -> list[int]:
         """Remove each of `stages` that has no tasks on this peer, and return the removed stages."""
         busy = {
@@ -202,7 +217,7 @@ class TaskRunner:
         because other jobs have the slots, or because each of them needs several slots or a GPU.
         """
         if not self.queue:
-            return self.slots.total
+            return self.slots.working
         running = sum(1 for worker in self.workers if worker.bundles)
         return running + self.supervisor.starting.total() + len(self.fetches)
 
@@ -358,7 +373,7 @@ class TaskRunner:
             known = self.store.stages[stage]
             if known.function.body is None or known.needs != needs:
                 return 0
-            if ahead and self._runs_long(stage):
+            if (ahead and self._runs_long(stage)) or self._would_outlast(stage):
                 return 0
             return known.pace.grain(self.queue.count(stage), self.slots.total)
 
@@ -419,7 +434,20 @@ class TaskRunner:
         pace = self.store.stages[stage].pace.per_task_s
         return pace is None or pace > limits.GRAIN_S
 
+    def _would_outlast(self, stage: int) -> bool:
+        """Return True if the stage's tasks are known to take longer than this machine stays."""
+        if self.slots.closes_s == math.inf:
+            return False
+        pace = self.store.stages[stage].pace.per_task_s
+        return pace is not None and trio.current_time() + pace > self.slots.closes_s
+
     # ---- workers ----
+
+    def end_workers(self, busy_too: bool) -> None:
+        """Kill the idle workers, or all workers. Their tasks return to the queue without blame."""
+        for worker in self.workers:
+            if worker.idle or (busy_too and not worker.gone):
+                worker.end("dropped")
 
     def start_worker(self) -> None:
         """Start a worker without GPUs in the background, before any task needs it."""

@@ -13,12 +13,14 @@ for. The peer (the daemon on this machine) has one `Slots` object, and each job 
   ask another machine for tasks (`sharing/bids.py`). The resources are then *promised* to it. If
   they went to another job instead, a delay of milliseconds could cost a turn of hours. Promises are
   not stored. Each `fill` works them out again.
+- A machine may *rest* (see `grid.peer.rest`). It then starts no task and keeps no idle worker.
 - If a job's runner raises an exception, only that job stops on this machine. The exception does not
   reach the caller of `fill`, which may be working for another job.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, ParamSpec, Protocol
@@ -62,6 +64,7 @@ class Runner(Protocol):
     def feed_ahead(self, needs: Resources) -> None: ...
     def check_timeouts(self) -> bool: ...
     def end_idle_workers(self, now_s: float) -> None: ...
+    def end_workers(self, busy_too: bool) -> None: ...
     def fail(self, error: Exception) -> None: ...
 
 
@@ -97,6 +100,11 @@ class Slots:
         """An event that is set when a worker receives tasks with a time limit, or a bid wins."""
         self.draining = False
         """True if no further tasks may be given to workers."""
+        self.rests_because = ""
+        """The reason why the machine rests, such as "paused", or "" if it doesn't. See `rest`."""
+        self.closes_s = math.inf
+        """The time on trio's clock at which a borrowed machine ends its tasks and leaves."""
+        self._lets_tasks_finish = False
         self._filling = False
         self._fill_again = False
         self._promised: dict[Party, int] = {}
@@ -111,6 +119,11 @@ class Slots:
     def offer(self) -> Resources:
         """The resources that this machine offers to tasks, including those in use."""
         return Resources(self.total, self.memory_bytes, len(self.gpus.devices), self.tags)
+
+    @property
+    def working(self) -> int:
+        """The number of slots that others can count on, which is 0 while the machine rests."""
+        return 0 if self.rests_because else self.total
 
     @property
     def threads(self) -> int:
@@ -136,6 +149,16 @@ class Slots:
         """Return the number of free slots that a job could fill if it had more tasks here."""
         return 0 if self.draining else self.spare + self._promised.get(party, 0)
 
+    def rest(self, because: str, lets_tasks_finish: bool = False) -> None:
+        """Stop starting tasks for this reason, or start again if the reason is "".
+
+        Unless `lets_tasks_finish` is set, the running tasks are ended and return to their queues.
+        That does not count as a failure.
+        """
+        self.rests_because, self.draining = because, bool(because)
+        self._lets_tasks_finish = lets_tasks_finish
+        self.fill()
+
     def fill(self) -> None:
         """Start queued tasks until no slot is free or no task can start."""
         self._fill_again = True
@@ -154,6 +177,8 @@ class Slots:
     def _share(self) -> None:
         """Share out the free resources, then let busy workers queue their next batch of tasks."""
         self._promised, self._is_holding_back = {}, False
+        for runner in self.runners if self.rests_because else ():
+            _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
         runners = () if self.draining else self.runners
         queued = {demand: runner for runner in runners for demand in runner.demands()}
         now_s = trio.current_time()

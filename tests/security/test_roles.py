@@ -63,6 +63,7 @@ FOR_ALL = {
     "Announcement",
     "JobsWanted",
     "PolicyChanged",
+    "Resting",
     "Ask",
     "Renew",
     "Fetching",

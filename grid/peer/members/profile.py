@@ -125,7 +125,8 @@ class Profile:
             (
                 self.name[:NAME_CHARS_MAX],
                 bytes(self.membership.owner),
-                self.slots.total,
+                # Peers of every release add up these numbers for `grid.slots()`.
+                self.slots.working,
                 self.slots.busy,
                 tuple(leads[:LEADS_LISTED_MAX]),
                 grid.__version__,
@@ -193,7 +194,7 @@ async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
 
     Other peers that run only their own jobs are not counted. The result is at least 1.
     """
-    total = own.total
+    total = own.working
 
     async def ask(contact: Any) -> None:
         nonlocal total

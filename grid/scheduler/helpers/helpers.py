@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.identity import Identity, PeerId
-from grid.ipc.ranges import Range, TaskRange
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -155,6 +155,8 @@ class Helpers:
         """The peers that can't run the job's tasks, each with the reason."""
         self.installing: dict[PeerId, None] = {}
         """The peers that are installing the job's packages."""
+        self.resting: dict[PeerId, None] = {}
+        """The peers that had asked for the job's tasks, and have since begun to rest."""
         self._policy = policy
         self._data = data
         self._outgoing = outgoing
@@ -228,6 +230,7 @@ class Helpers:
             if thief not in self._placement.asked:
                 self._policy.on_blocked(thief, self.reasons[thief])
             return Nothing()
+        self.resting.pop(thief, None)
         self._placement.heard(thief, steal)
         by_stealing = partial(self._share, thief, steal)
         found = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
@@ -253,7 +256,7 @@ class Helpers:
         # downloads take longer than running the rest of the queue locally. Further results from
         # helpers would then arrive too late to be of use, so in that case no queued tasks are
         # granted.
-        if self._completions.backlog_s * runner.slots.total <= runner.remaining_s():
+        if self._completions.backlog_s * runner.slots.working <= runner.remaining_s():
             found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
             if found is not None:
                 return found
@@ -372,7 +375,10 @@ class Helpers:
             return
         self.installing.pop(peer, None)
         held, unproven = self.scheduler.granted.sift(peer, message.held)
+        before = self.scheduler.claims.table(peer)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
+        if message.returned:
+            self._requeue(before, message.returned)
         _, before_ms = self._known.get(peer, (1, BEAT_MS))
         interval_ms = round(self.scheduler.claims.pace() * 1e3)
         self._known[peer] = (message.slots, interval_ms)
@@ -391,6 +397,34 @@ class Helpers:
         self._holds(peer, message.have[: limits.HAVE_MAX])
         if over := (*self._over(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
+
+    def _requeue(
+        self, claimed: Mapping[int, RangeSet], returned: Iterable[tuple[int, int, int]]
+    ) -> None:
+        """Queue the tasks that a helper had `claimed` and has `returned`.
+
+        A task that also has a duplicate on another machine is left to that machine.
+        """
+        scheduler, claims = self.scheduler, self.scheduler.claims
+        orphans: dict[int, RangeSet] = {}
+        for stage, lo, hi in returned:
+            if stage in claimed and stage in scheduler.ledger and lo < hi:
+                for part in claimed[stage].intersect(lo, hi):
+                    orphans.setdefault(stage, RangeSet()).add(*part)
+        tables = [scheduler.runner.held(), *map(claims.table, claims.peers())]
+        for stage, tasks in orphans.items():
+            for table in tables:
+                for part in table.get(stage, ()):
+                    tasks.remove(*part)
+            for part in tasks:
+                scheduler.run_again(TaskRange(stage, *part))
+                scheduler.gate.declined(TaskRange(stage, *part))
+
+    def rests(self, peer: PeerId) -> None:
+        """Stop expecting a peer to run tasks or checks, until it asks for tasks again."""
+        self._idle.remove(peer)
+        if self._placement.asked.pop(peer, None) is not None:
+            self.resting[peer] = None
 
     def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
         """Tell a peer to drop the `held` tasks, and run all of its tasks elsewhere.
@@ -476,6 +510,7 @@ class Helpers:
         self._known.pop(peer, None)
         self._placement.lose(peer)
         self.installing.pop(peer, None)
+        self.resting.pop(peer, None)
         self._calls.lose(peer)
 
     async def run(self) -> None:
@@ -507,6 +542,10 @@ class Helpers:
             for stage in self.scheduler.ledger.live:
                 self.scheduler.granted.trim(stage.index, stage.settled)
             self._speculate(now_s)
-            self.scheduler.gate.sweep(now_s, bool(self.installing))
+            # A machine that rests will be back, so the job must not fail for the lack of it.
+            expects_more = (
+                self.installing or self.resting or self.scheduler.runner.slots.rests_because
+            )
+            self.scheduler.gate.sweep(now_s, bool(expects_more))
             if self.scheduler.runner.queue:
                 self.poke()

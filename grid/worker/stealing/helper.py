@@ -30,6 +30,8 @@ Further rules:
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once.
+- A machine that rests returns its waiting tasks to their leaders. A borrowed machine does the same
+  with tasks that it would not finish before it leaves.
 - If this peer becomes the leader of a job that it is helping with, it closes the workspace and
   passes the finished results to its own scheduler.
 """
@@ -95,6 +97,10 @@ RETRY_S_MIN = 30.0
 """The first pause after a job has failed to run on this machine for any other reason."""
 RETRY_S_MAX = 3600.0
 """The longest pause before a job is tried again. The pause doubles with each failure."""
+TOO_LONG_PAUSE_S = 30.0
+"""A borrowed machine asks for no tasks of a job for this long after it has returned some that it
+would not finish. The job's later tasks may be shorter.
+"""
 INSTALLING_REPORT_S = limits.LEASE_S - GRANT_AGE_S_MAX
 """The interval at which a leader is notified that its job's packages are still being installed."""
 log = logging.getLogger(__name__)
@@ -134,6 +140,8 @@ class HelpedJob:
         self.leaving = trio.Event()
         self.closed = trio.Event()
         self.collected: list[Message] = []
+        self.shunned_until_s = -math.inf
+        """This peer asks for no tasks of the job before this time. See `TOO_LONG_PAUSE_S`."""
 
     def follow(self, entry: Entry) -> None:
         """Switch to the leader that the job's latest announcement names."""
@@ -231,6 +239,8 @@ class Helper:
 
     def idle_because(self) -> str:
         """Return the reason why this peer is not helping with some running job, or "" if none."""
+        if reason := self._services.slots.rests_because:
+            return f"rests: {reason}"
         for name in self._services.installing.values():
             return f"installing the packages of {name}"
         for job, unfit in reversed(self.unfit.items()):
@@ -305,6 +315,11 @@ class Helper:
     # ---- asking for work ----
 
     def _slots_free(self) -> None:
+        slots = self._services.slots
+        if slots.rests_because or slots.closes_s < math.inf:
+            for helped in self.jobs.values():
+                if helped.remote and helped.remote.surrender() and not slots.rests_because:
+                    helped.shunned_until_s = trio.current_time() + TOO_LONG_PAUSE_S
         if self._policy.jobs():
             self._wake.unpark_all()
 
@@ -326,6 +341,8 @@ class Helper:
         helped = self.jobs.get(job)
         if helped is None or helped.remote is None:
             return wanted
+        if trio.current_time() < helped.shunned_until_s:
+            return 0
         runner = helped.remote.runner
         wanted += runner.busy
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
@@ -427,6 +444,9 @@ class Helper:
             or self._leads(ask.job)
             or self._services.refusal(entry.spec)
         ):
+            return _Answer()
+        if self._services.slots.rests_because:
+            self._decline(ask, answer, steal.epoch)
             return _Answer()
         helped = self._open(ask.job, self._board.get(ask.job) or entry, answer.key)
         with trio.move_on_after(GRANT_AGE_S_MAX):

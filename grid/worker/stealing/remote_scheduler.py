@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -296,6 +296,17 @@ class RemoteScheduler:
             if worker.child.running() == task:
                 worker.end("given back")
 
+    def surrender(self) -> bool:
+        """Return the waiting tasks that this machine will not run to the leader.
+
+        Return True if there were any. A task whose worker was killed waits again only when that
+        process has exited, so it never runs here and elsewhere at once.
+        """
+        works = self.runner.surrender()
+        if works:
+            self._claim(works)
+        return bool(works)
+
     # ---- messages ----
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
@@ -431,7 +442,7 @@ class RemoteScheduler:
         self._print_bytes = 0
         self._send_prints()
 
-    def _claim(self) -> None:
+    def _claim(self, returned: Sequence[TaskRange] = ()) -> None:
         """Send a heartbeat that claims this peer's tasks, and free arguments that no task needs."""
         self._claimed_s = trio.current_time()
         table = self.held()
@@ -443,7 +454,8 @@ class RemoteScheduler:
             self._data.fetched[limits.HAVE_MAX :],
         )
         runner = self.runner
-        self._post(Claims(self.job, self.epoch, held, runner.width, runner.slots.busy, tuple(have)))
+        load = runner.width, runner.slots.busy
+        self._post(Claims(self.job, self.epoch, held, *load, tuple(have), returned=tuple(returned)))
 
     def _send_prints(self) -> None:
         """Send the tasks' printed output. Call this before sending their results, because the last
