@@ -1,0 +1,53 @@
+"""Tests fair shares on simulated grids, where tasks have to reach the machines first."""
+
+import pytest
+import trio
+
+from simulations import programs, scenario, world
+from simulations.experiments import shares
+from simulations.scenario import Job
+
+
+@pytest.mark.parametrize(
+    ("owners", "peers"),
+    [
+        pytest.param(5, 5, marks=pytest.mark.long),
+        pytest.param(10, 50, marks=[pytest.mark.long, pytest.mark.full, pytest.mark.timeout(3600)]),
+    ],
+)
+def test_owners_get_equal_shares_of_a_busy_grid(owners, peers):
+    assert shares.run(owners, peers, 60, seed=1).violations == []
+
+
+def durations(jobs, prepare, monkeypatch, peers=3):
+    """Submit `jobs` at their times, and return how long the last one took. Tasks don't vary."""
+    monkeypatch.setattr(programs.Function, "seconds", lambda function, _: function.mean_s)
+    took = []
+
+    class Busy(world.World):
+        async def play(self):
+            prepare([host.peer.services.slots for host in self.hosts])
+            for number, job in enumerate(jobs):
+                await self._submit(number, job)
+            last = self.jobs[-1]
+            await self.until(lambda: bool(last.outcomes), 60)
+            took.append(trio.current_time() - last.submitted_s)
+            for host in self.hosts:
+                await host.stop()
+
+    report = world.run(scenario.Scenario("busy", "", peers, 2, followers=1), 1, make=Busy)
+    assert report.violations == []
+    return took[0]
+
+
+def test_job_from_a_machine_without_slots_starts_on_a_full_grid(monkeypatch):
+    def laptop(slots):
+        slots[2].total = 0
+
+    jobs = [Job("sums", 500, 1.0, 0, 0), Job("sums", 8, 1.0, 2, 2)]
+    assert durations(jobs, laptop, monkeypatch) < 8
+
+
+def test_tasks_do_not_wait_on_a_machine_that_is_busy_for_an_hour(monkeypatch):
+    jobs = [Job("sums", 4, 3600.0, 0, 0), Job("sums", 500, 1.0, 3, 1), Job("sums", 6, 1.0, 2, 2)]
+    assert durations(jobs, lambda slots: None, monkeypatch) < 12
