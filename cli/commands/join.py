@@ -26,6 +26,7 @@ from cli.peer_process.join_options import (
     checked_address,
     checked_advertised,
     checked_code,
+    checked_gpus,
     checked_invite,
     checked_keep,
     checked_name,
@@ -113,6 +114,13 @@ def join(
     memory: Annotated[
         str | None,
         typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
+    ] = None,
+    gpus: Annotated[
+        str | None,
+        typer.Option(
+            metavar="LIST|all|none",
+            help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
+        ),
     ] = None,
     cores: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
@@ -241,6 +249,7 @@ def join(
         memory_bytes=parse_size(memory) if memory else None,
         keep_s=None if keep is None else checked_keep(keep),
         tags=tuple(tag) if tag else None,
+        gpus=checked_gpus(gpus),
         shares=checked_shares(share) if share else None,
         name=checked_name(name),
         no_work=no_work,

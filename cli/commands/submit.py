@@ -40,6 +40,7 @@ from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
 from cli.options import Debug, Json, Overwrite
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
+from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.peer.home import Home, parse_duration, parse_size
 
 ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
@@ -154,6 +155,22 @@ def submit(
     memory: Annotated[
         str | None,
         typer.Option(metavar="SIZE", help="Memory per task, e.g. 4G.", rich_help_panel=LIMITS),
+    ] = None,
+    gpus: Annotated[
+        str | None,
+        typer.Option(
+            metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.", rich_help_panel=LIMITS
+        ),
+    ] = None,
+    priority: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            min=-PRIORITY_MAX,
+            max=PRIORITY_MAX,
+            help="Your jobs with a higher priority get slots before your others (default 0).",
+            rich_help_panel=PLACE,
+        ),
     ] = None,
     tag: Annotated[
         list[str] | None,
@@ -278,6 +295,8 @@ def submit(
         "retries": retries,
         "cpus": cpus,
         "memory": parse_size(memory) if memory else None,
+        "gpus": None if gpus is None else _gpus(gpus),
+        "priority": priority,
         "tags": tag or None,
         "replicas": replicas,
         "strict": strict or None,
@@ -604,6 +623,16 @@ def _stdin_file(text: str, staging: Path) -> Path:
             if not (data := os.read(stdin, 1 << 20)):
                 return path
             file.write(data)
+
+
+def _gpus(text: str) -> float:
+    try:
+        return checked_gpus(float(text))
+    except ValueError:
+        raise UsageError(
+            f"--gpus {text!r} is not a number of GPUs for each task",
+            f"give a whole number from 0 to {GPUS_MAX}, or a part of one GPU, such as --gpus 0.5",
+        ) from None
 
 
 def _environment(words: list[str]) -> dict[str, str] | None:

@@ -105,6 +105,14 @@ def checked_shares(texts: list[str]) -> tuple[str, ...]:
     return parse_shares(texts)
 
 
+def checked_gpus(text: str | None) -> str | None:
+    if text is not None:
+        from grid.worker.gpu_devices import parse_gpus
+
+        parse_gpus(text)
+    return text
+
+
 def checked_keep(text: str) -> float:
     """Parse `--keep` into seconds, and require a unit.
 
@@ -134,6 +142,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
     values = {
         "--listen": options.listen,
         "--slots": options.slots,
+        "--gpus": options.gpus,
         "--name": options.name,
         "--scratch": options.scratch_bytes,
         "--processes": options.processes,

@@ -34,7 +34,7 @@ from grid.api.stages import feed
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
-from grid.ipc.units import parse_size
+from grid.ipc.units import checked_gpus, parse_size
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -55,6 +55,7 @@ def options(
     task_timeout: float | None = None,
     cpus: int | None = None,
     memory: int | str | None = None,
+    gpus: float | None = None,
     tags: Iterable[str] = (),
     pure: bool = True,
 ) -> Options:
@@ -72,12 +73,16 @@ def options(
       each processor core.
     - `memory` is the memory that a task may use, in bytes or as text such as `"2G"`. The task runs
       only on a machine that has room for it, and fails with `MemoryExceeded` if it uses more.
+    - `gpus` is the number of GPUs that each task gets, or a part of one, such as 0.5. The task
+      finds them in `CUDA_VISIBLE_DEVICES`. It runs only on a machine that joined with `--gpus`.
+      The calls that a task makes get no GPU unless they ask for one.
     - `tags` restricts the tasks to machines that have all of these tags.
     - `pure=False` declares that tasks have side effects. The grid then never starts a second copy
       of a task to save time. It still runs a task again if the task's machine is lost.
 
     Raises `ValueError` if `retries` is negative, if `task_timeout`, `cpus` or `memory` is not
-    positive, or if `memory` is text that is not a size.
+    positive, if `memory` is text that is not a size, or if `gpus` is neither a whole number from 0
+    to 64 nor between 0 and 1.
     """
     if retries is not None and retries < 0:
         raise ValueError("retries must be 0 or more")
@@ -90,7 +95,9 @@ def options(
     memory_bytes = parse_size(memory) if isinstance(memory, str) else memory
     if memory_bytes is not None and memory_bytes <= 0:
         raise ValueError("memory must be more than 0 bytes")
-    return Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure))
+    if gpus is not None:
+        gpus = checked_gpus(gpus)
+    return Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus))
 
 
 def put(obj: T) -> Ref[T]:

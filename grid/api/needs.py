@@ -14,6 +14,9 @@ from grid.api.channel.requests import Requests
 from grid.api.session.current import current
 from grid.ipc import wire
 
+GPUS = "gpus"
+"""The name of `grid.protocol.features.GPUS`. Users' processes don't import that package."""
+
 _granted: WeakKeyDictionary[Requests, set[str]] = WeakKeyDictionary()
 """The features that the leader has confirmed. They are kept per session (connection to the grid),
 because one process may run several jobs.

@@ -17,7 +17,7 @@ from typing import Annotated, Any
 import msgspec
 
 from grid.ipc.errors import PackError
-from grid.ipc.units import parse_duration, parse_size
+from grid.ipc.units import PRIORITY_MAX, checked_gpus, parse_duration, parse_size
 
 BLOCK = re.compile(r"(?m)^# /// (?P<type>[a-zA-Z0-9-]+)$\s(?P<content>(^#(| .*)$\s)+)^# ///$")
 """The regular expression that PEP 723 gives for finding the header."""
@@ -49,6 +49,8 @@ OPTIONS: dict[str, Any] = {
     "seed": Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)],
     "cpus": Annotated[int, msgspec.Meta(ge=1, le=4096)],
     "memory": Annotated[int, msgspec.Meta(gt=0)] | str,
+    "gpus": float,
+    "priority": Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)],
     "tags": _TEXTS,
     "output": str,
 }
@@ -157,6 +159,8 @@ def _option(path: Path, name: str, value: Any) -> tuple[str, Any]:
             from grid.ipc.verification import parse_mode
 
             parse_mode(value)
+        if key == "gpus":
+            checked_gpus(value)
         if OPTIONS[key] is _TEXTS or key == "env":
             value = [value] if isinstance(value, str) else value
         elif OPTIONS[key] is not str and isinstance(value, str):

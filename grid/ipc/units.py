@@ -1,4 +1,4 @@
-"""Parses the sizes and durations that users write in options, script headers and API calls."""
+"""Parses and checks the amounts that users write in options, script headers and API calls."""
 
 from __future__ import annotations
 
@@ -12,6 +12,20 @@ BYTES_MAX = 1 << 60
 """The limit for sizes, one exbibyte. A larger size must be a typo, and the number might overflow
 the 64-bit integers of the grid's messages.
 """
+GPUS_MAX = 64
+"""The most GPUs that a machine may offer, or that a task may ask for."""
+PRIORITY_MAX = 1_000_000
+"""The highest priority of a job. Its negative is the lowest."""
+
+
+def checked_gpus(amount: float) -> float:
+    """Return `amount` if a task may ask for that many GPUs. Raises ValueError otherwise."""
+    if not (0 <= amount <= GPUS_MAX and (amount < 1 or amount == int(amount))):
+        raise ValueError(
+            f"a task can't have {amount} GPUs: "
+            f"ask for a whole number from 0 to {GPUS_MAX}, or for a part of one GPU, such as 0.5"
+        )
+    return float(amount)
 
 
 def parse_size(text: str) -> int:

@@ -175,6 +175,8 @@ class JoinOptions:
     keep_s: float | None = None
     """The time for which ended jobs are kept."""
     tags: tuple[str, ...] | None = None
+    gpus: str | None = None
+    """The value of `--gpus` as it was typed, so that "all" is resolved again at each start."""
     shares: tuple[str, ...] | None = None
     """The folders that sandboxed jobs may access, each as PATH (read-only) or PATH:rw."""
     name: str | None = None
@@ -208,6 +210,7 @@ SAVED = (
     "memory_bytes",
     "storage_bytes",
     "tags",
+    "gpus",
     "name",
     "no_work",
     "discovery",

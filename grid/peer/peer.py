@@ -81,7 +81,7 @@ from grid.peer.network.solitude import Solitude
 from grid.peer.policy.access import Access
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
-from grid.peer.policy.shares import sandbox_of
+from grid.peer.policy.shares import gpus_of, sandbox_of
 from grid.peer.policy.trust import TrustList
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
@@ -219,7 +219,11 @@ class Peer:
         allowed = machine.limit(given)
         pool = machine.pool(keeps_spares=total > 0)
         slots = Slots(
-            pool, total, options.tags or (), options.memory_bytes or resources.machine_bytes()[0]
+            pool,
+            total,
+            options.tags or (),
+            options.memory_bytes or resources.machine_bytes()[0],
+            await gpus_of(options),
         )
         self.jobs = JobRegistry(
             home.jobs,

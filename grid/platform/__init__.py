@@ -15,12 +15,13 @@ without them.
 - `loader.py` handles environment variables that are read at process start.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
+- `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `processes.py` inspects this process and controls its children.
 - `resources.py` measures memory use.
 - `sockets.py` has helpers for Unix sockets.
 
-Users' processes import this package, so it depends only on the standard library. The exception is
-`resources.py`, which needs psutil and is used only by the grid's own processes.
+Users' processes import this package, so it depends only on the standard library. The exceptions are
+`resources.py` and `nvidia.py`, which only the grid's own processes use.
 """
 
 import os

@@ -19,6 +19,7 @@ from blake3 import blake3
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
+from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
 from grid.protocol import codec, features
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import Gpus
@@ -34,8 +35,6 @@ is `owner_name`.
 
 FORMAT_2_FIELDS: Final = 23
 """The number of fields in a spec signed by the second release. The last is `sealed_env`."""
-PRIORITY_MAX: Final = 1_000_000
-"""The highest priority of a job. Its negative is the lowest."""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"

@@ -6,12 +6,12 @@ converts to `Resources`, and all decisions are made on that type.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
-GPUS_MAX: Final = 64
-"""The most GPUs that a machine may offer, or that a task may ask for."""
+from grid.ipc.units import GPUS_MAX as GPUS_MAX
+
 Gpus: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=GPUS_MAX)]
 """A number of GPUs, as it is sent and stored. An amount below 1 is a part of one device."""
 Lack: TypeAlias = Literal["tags", "gpus", "memory"]

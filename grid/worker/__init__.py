@@ -9,6 +9,7 @@ one leads the job. Start reading at `runner.py`.
 - `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
   holds the state of one worker.
 - `slots.py` shares the machine's capacity between owners and jobs, by the rules in `sharing/`.
+- `gpu_devices.py` finds the GPUs that the machine offers, and tells each process its own.
 - `task_queue.py` is a job's queue, and `pace.py` decides how many tasks a worker gets at once.
 - `segment_store.py`, `segments.py` and `fetches.py` hold and download the tasks' functions and
   arguments.

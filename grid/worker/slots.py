@@ -29,6 +29,7 @@ import trio
 
 from grid.platform import capacity
 from grid.protocol.resources import Resources
+from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.turns import Demand, Party, Turns
@@ -84,7 +85,7 @@ class Slots:
         `memory_bytes` limits the total memory that running tasks may declare. Zero means no limit.
         """
         assert total >= 0, f"the number of slots is negative: {total}"
-        self.given_tags = self.tags = frozenset(tags)
+        self.given_tags = self._tags = frozenset(tags)
         self.pool = pool
         self.total = total
         self._cores = capacity.cpus()
@@ -114,6 +115,17 @@ class Slots:
         self._turns: dict[str, Turns] = {}
         """The order of turns for each of `COUNTED`. It is empty while no tasks compete."""
         self._shared_s = 0.0
+
+    @property
+    def tags(self) -> frozenset[str]:
+        """This machine's tags. They include "gpu" while it offers a GPU."""
+        if self.gpus.devices and not self._tags.issuperset([GPU_TAG]):
+            return self._tags | {GPU_TAG}
+        return self._tags
+
+    @tags.setter
+    def tags(self, tags: frozenset[str]) -> None:
+        self._tags = tags
 
     @property
     def offer(self) -> Resources:

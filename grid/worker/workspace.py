@@ -230,7 +230,7 @@ async def open_workspace(
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
-        if sandbox_spec is not None and sandbox_spec.sandbox.has_gpus:
+        if sandbox_spec is not None and visible.asks_for_gpu(services.slots.tags):
             # A `grid.connect` session gives all of its tasks access to the GPUs.
             is_session = os.path.basename(spec.script) == "session"
             sandbox_spec = replace(
@@ -292,9 +292,7 @@ async def open_workspace(
             data.serve,
             Party.of(job, spec),
         )
-        runner.has_gpu_sandbox = (
-            sandbox_spec is not None and sandbox_spec.sandbox.has_gpus and not sandbox_spec.gpu
-        )
+        runner.has_gpu_sandbox = sandbox_spec is not None and not sandbox_spec.gpu
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)

@@ -33,6 +33,7 @@ from typing import Any
 
 from grid.api.channel import open_stages
 from grid.api.errors import GridError
+from grid.api.needs import GPUS, need
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.session.session import Session
@@ -77,6 +78,8 @@ class Stage(open_stages.Stage):
         `ordered` asks for results in the order of the tasks. `kind` is a constant of
         `segment_format` that says how the arguments are packed.
         """
+        if options.gpus:
+            need(GPUS)
         fn, self._function_refs, script = session.functions.define(function, given)
         self.session = session
         self.name = name

@@ -28,7 +28,9 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
+from grid.ipc import script_header
 from grid.ipc.control_client import ControlError
+from grid.ipc.units import checked_gpus
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
 from grid.protocol import features, limits, sealing
@@ -200,6 +202,10 @@ class Submissions:
         store = self.store
         store.leave_free(limits.FREE_BYTES_MIN)
         options = submission.get("options") or {}
+        gpus, priority = _checked_demands(options)
+        needs = set(msgspec.convert(submission.get("needs") or (), features.Names))
+        if gpus:
+            needs.add(features.GPUS)
         blobs: list[BlobRef] = []
 
         def needed(ref: BlobRef) -> BlobRef:
@@ -243,13 +249,22 @@ class Submissions:
             left=tuple(submission.get("left") or ()),
             lay_out=bool(submission.get("lay_out")),
             unsent=await adopt(str(submission["unsent"])) if submission.get("unsent") else None,
-            needs=tuple(
-                sorted(set(msgspec.convert(submission.get("needs") or (), features.Names)))
-            ),
-            priority=int(options.get("priority") or 0),
-            gpus=float(options.get("gpus") or 0),
+            needs=tuple(sorted(needs)),
+            priority=priority,
+            gpus=gpus,
         )
         return spec, blobs
+
+
+def _checked_demands(options: dict[str, Any]) -> tuple[float, int]:
+    """Return the job's GPUs per task and its priority. Raises ControlError if one is invalid."""
+    try:
+        return (
+            checked_gpus(msgspec.convert(options.get("gpus") or 0, float)),
+            msgspec.convert(options.get("priority") or 0, script_header.OPTIONS["priority"]),
+        )
+    except ValueError as error:
+        raise bad_request(f"the submission's gpus or priority is invalid: {error}") from None
 
 
 def job_options(options: dict[str, Any]) -> JobOptions:

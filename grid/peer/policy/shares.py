@@ -2,22 +2,27 @@
 
 By default, a sandboxed job can't see the user's files or the GPUs. The machine's owner shares
 folders with `grid join --share` or the environment variable `GRID_SHARE`, and shares the GPUs with
-`--tag gpu`. This module validates those settings and builds the peer's `Sandbox` from them.
+`--gpus` or `--tag gpu`. This module validates those settings and builds the peer's `Sandbox`.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Iterable
 
 import platformdirs
+import trio
 
+from grid.ipc.control_client import ControlError
 from grid.peer.home import ConfigError, Home, JoinOptions
+from grid.worker.gpu_devices import parse_gpus
 from grid.worker.sandbox.mounts import is_within
 from grid.worker.sandbox.probe import Probe
 from grid.worker.sandbox.sandbox import Sandbox
-from grid.worker.sandbox.visible import GPU_TAG
+
+log = logging.getLogger(__name__)
 
 
 def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
@@ -70,9 +75,19 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
     # The default folder for peers' data is hidden too, even if `home` is elsewhere. Other machines
     # may share the default folder over NFS, and keep their peers' data in it.
     hidden = home.path, platformdirs.user_state_path("peergrid")
-    return Sandbox(
-        probe.bwrap,
-        hidden=hidden,
-        shares=shares,
-        gpus=any(tag.startswith(GPU_TAG) for tag in options.tags or ()),
-    )
+    return Sandbox(probe.bwrap, hidden=hidden, shares=shares)
+
+
+async def gpus_of(options: JoinOptions) -> tuple[str, ...]:
+    """Return the devices that this peer offers at its start.
+
+    `grid join` has checked a list that was typed, but a saved list may name a GPU that is gone. The
+    peer then starts without GPUs, because it may be a service that nobody is watching.
+    """
+    if options.gpus is None:
+        return ()
+    try:
+        return await trio.to_thread.run_sync(parse_gpus, options.gpus, abandon_on_cancel=True)
+    except ControlError as error:
+        log.warning("this machine offers no GPUs: %s; %s", error.message, error.hint)
+        return ()

@@ -62,9 +62,7 @@ class Command(NamedTuple):
 class Sandbox:
     """The settings that all sandboxes on this machine have in common."""
 
-    def __init__(
-        self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = (), gpus: bool = False
-    ) -> None:
+    def __init__(self, bwrap: str, *, hidden: Paths = (), shares: Iterable[str] = ()) -> None:
         """Collect the paths that every sandbox shows. `bwrap` is the path of bubblewrap.
 
         The folders in `hidden` stay invisible even if they lie inside a visible folder. `shares`
@@ -72,8 +70,6 @@ class Sandbox:
         writable.
         """
         self._bwrap = bwrap
-        self.has_gpus = gpus
-        """True if the machine's owner offers its GPUs to the jobs that ask for them."""
         self._accounts = visible.accounts()
         # Symbolic links are resolved only once, here, before any job could have changed them.
         self._mounts = [
@@ -163,7 +159,7 @@ class Sandbox:
         mounts += show(
             dict.fromkeys(path for program in programs for path in visible.program(program))
         )
-        gpus = visible.matching(visible.GPU_DEVICES) if gpu and self.has_gpus else []
+        gpus = visible.matching(visible.GPU_DEVICES) if gpu else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         layout = plan_mounts(

@@ -165,7 +165,7 @@ tried(os.stat, "/dev/fuse")
 tried(os.open, "/proc/self/comm", os.O_WRONLY)
 print(os.access("/proc/sys/kernel/core_pattern", os.W_OK))
 """
-    found = inside(Sandbox(bwrap, gpus=True), tmp_path, code, gpu=gpus)
+    found = inside(Sandbox(bwrap), tmp_path, code, gpu=gpus)
     assert found == [*(["ok", "ok"] if gpus else ["ENOENT", "EROFS"]), "False"]
 
 
