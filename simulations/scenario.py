@@ -30,6 +30,7 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     verify: str = "none"
     cpus: int = 1
     gpus: float = 0.0
+    tags: tuple[str, ...] = ()
     priority: int = 0
 
 

@@ -175,6 +175,7 @@ class World(Scene):
                 "verify": spec.verify,
                 "cpus": spec.cpus,
                 "gpus": spec.gpus,
+                "tags": spec.tags,
                 "priority": spec.priority,
             },
         }

@@ -51,3 +51,14 @@ def test_job_from_a_machine_without_slots_starts_on_a_full_grid(monkeypatch):
 def test_tasks_do_not_wait_on_a_machine_that_is_busy_for_an_hour(monkeypatch):
     jobs = [Job("sums", 4, 3600.0, 0, 0), Job("sums", 500, 1.0, 3, 1), Job("sums", 6, 1.0, 2, 2)]
     assert durations(jobs, lambda slots: None, monkeypatch) < 12
+
+
+def test_verified_job_waits_for_checkers_that_are_busy_with_long_tasks(monkeypatch):
+    def one_slot_stays_free(slots):
+        slots[0].tags = slots[1].tags = frozenset({"busy"})
+
+    jobs = [
+        Job("sums", 4, 40.0, 0, 0, tags=("busy",)),
+        Job("sums", 4, 0.1, 3, 2, verify="quorum:2", alone_after_s=1),
+    ]
+    assert 30 < durations(jobs, one_slot_stays_free, monkeypatch) < 60

@@ -233,7 +233,10 @@ class Helpers:
         self.resting.pop(thief, None)
         self._placement.heard(thief, steal)
         by_stealing = partial(self._share, thief, steal)
-        found = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
+        found = None
+        # A request for no slots only makes a busy machine known.
+        if steal.slots > 0:
+            found = await self.scheduler.gate.assign(self.granter, thief, steal, by_stealing)
         if found is not None:
             give, works = found
             self.scheduler.granted.add(thief, works)
@@ -272,11 +275,12 @@ class Helpers:
         )
 
     def _slots_of(self, peer: PeerId) -> int:
-        return (
-            self.scheduler.runner.slots.total
-            if peer == self.scheduler.me
-            else self._known.get(peer, (1, BEAT_MS))[0]
-        )
+        if peer == self.scheduler.me:
+            return self.scheduler.runner.slots.total
+        slots = self._known.get(peer, (1, BEAT_MS))[0]
+        # A peer without slots for this job loses its queued tasks through referrals. Where there
+        # are none, those tasks have to count as running, so that they become late and are copied.
+        return slots if self.scheduler.gate.allows_referrals else max(1, slots)
 
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""

@@ -211,12 +211,17 @@ class Helper:
         helped = self.jobs.get(job)
         if helped is not None:
             helped.follow(entry)
-        self._policy.job_known(job, entry.leader, entry.announcement.work, trio.current_time())
+        # Under `--verify`, a job fails if its leader knows of no machine that could check results.
+        # A machine that is only busy for the moment must therefore make itself known.
+        slots = self._services.slots
+        greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
+        work = entry.announcement.work
+        self._policy.job_known(job, entry.leader, work, trio.current_time(), greet)
         if job not in self._bids:
             bid = Bid(
                 Party.of(job, entry.spec), lambda: self._policy.is_due(job, trio.current_time())
             )
-            self._bids[job] = self._services.slots.bids[bid.party] = bid
+            self._bids[job] = slots.bids[bid.party] = bid
         self._wake.unpark_all()
 
     def needed(self, peer: PeerId, message: Needs) -> None:

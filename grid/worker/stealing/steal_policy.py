@@ -42,6 +42,8 @@ class _Source:
     sent at once.
     """
     served_s: float = -1.0
+    must_greet: bool = False
+    """True if the leader must get a request even if this machine has no slot to fill."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +75,16 @@ class StealPolicy:
         """Return the jobs whose tasks this peer is looking for."""
         return list(self._sources)
 
-    def job_known(self, job: JobId, leader: PeerId, work: bool, now_s: float) -> None:
-        """Record a running job's announcement. `work` means that its leader has tasks to give."""
+    def job_known(
+        self, job: JobId, leader: PeerId, work: bool, now_s: float, greet: bool = False
+    ) -> None:
+        """Record a running job's announcement. `work` means that its leader has tasks to give.
+
+        With `greet`, each leader of the job gets at least one request, if need be for no slots.
+        """
         source = self._sources.get(job)
         if source is None or source.leader != leader:
-            self._sources[job] = _Source(leader, not_before_s=now_s)
+            self._sources[job] = _Source(leader, not_before_s=now_s, must_greet=greet)
         elif work:
             self._reset_backoff(source, now_s)
 
@@ -114,7 +121,7 @@ class StealPolicy:
         """Record that the current request was answered with tasks."""
         source = self._sources.get(job)
         if source is not None:
-            source.asking = False
+            source.asking = source.must_greet = False
             source.served_s = now_s
             self._reset_backoff(source, now_s)
 
@@ -130,6 +137,8 @@ class StealPolicy:
         if source is None:
             return
         source.asking = False
+        # A leader that is still starting the job refuses without parking, and has not listened.
+        source.must_greet &= not parked
         # Only the leader's hints are followed, because other peers' hints could form a cycle.
         if source.asked_leader:
             named = [
@@ -157,7 +166,7 @@ class StealPolicy:
             if source.asking:
                 continue
             slots = wanted(job)
-            if slots <= 0:
+            if slots <= 0 and not source.must_greet:
                 continue
             if source.not_before_s > now_s:
                 wake_s = source.not_before_s if wake_s is None else min(wake_s, source.not_before_s)
