@@ -32,12 +32,18 @@ Description=peergrid: runs jobs of the grid this machine belongs to
 [Service]
 ExecStart={command}
 {environment}Delegate=cpu memory pids
+CPUWeight=20
+IOWeight=20
 Restart=on-failure
 RestartSec=10
 RestartPreventExitStatus=3
 
 [Install]
 WantedBy=default.target
+"""
+"""The service has a cgroup of its own, and nice values have no effect across cgroups. The weights
+therefore make it yield to the user's programs, which have 100. Within the service, the peer comes
+before its jobs (see `grid.worker.sandbox.kernel`).
 """
 
 

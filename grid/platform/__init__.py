@@ -16,12 +16,13 @@ without them.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
+- `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
 - `resources.py` measures memory use.
 - `sockets.py` has helpers for Unix sockets.
 
 Users' processes import this package, so it depends only on the standard library. The exceptions are
-`resources.py` and `nvidia.py`, which only the grid's own processes use.
+`nvidia.py`, `priority.py` and `resources.py`, which only the grid's own processes use.
 """
 
 import os

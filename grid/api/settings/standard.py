@@ -472,6 +472,8 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
     "priority": Setting(
         lambda: os.getpriority(os.PRIO_PROCESS, 0),
         lambda value: os.setpriority(os.PRIO_PROCESS, 0, value),
+        # A peer's worker starts at a low priority, and may not raise it.
+        unpack=lambda value, base: max(value, base) if base > 0 else value,
         inherited=True,
         sampled=True,
     ),

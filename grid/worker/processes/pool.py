@@ -36,6 +36,7 @@ from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.fork_server import CHANNEL_BUFFER_BYTES, ForkServer, WorkerStartError
 from grid.worker.processes.installation import replaced_note
+from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import Spares
@@ -403,6 +404,9 @@ class JobProcesses:
                 self._nursery.start_soon(child.drain, pipe)
             pipes.clear()
             self._nursery.start_soon(child.write)
+            # The driver keeps the normal priority, because all machines may be waiting for it.
+            if role == "worker":
+                keep_low(self._nursery, pid, child.exited)
         try:
             await self._handshake(
                 child, msgspec.structs.replace(setup, role=role, sandbox=server.sandbox_info)

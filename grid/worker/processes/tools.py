@@ -21,6 +21,7 @@ import trio
 
 from grid.platform.memory import anonymous_file
 from grid.protocol.errors import PeerError
+from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.watch import LimitError, Limits, Watch
 
 MESSAGE_LINES_MAX: Final = 6
@@ -98,6 +99,7 @@ async def run(
         try:
             watch = Watch(limits, _Running([process.pid]), folder) if limits else None
             async with trio.open_nursery() as nursery:
+                keep_low(nursery, process.pid, trio.Event())
                 if watch is not None:
                     nursery.start_soon(watch.run, exceeded.append)
                 await trio.to_thread.run_sync(process.wait, abandon_on_cancel=True)

@@ -31,6 +31,7 @@ import trio
 from grid.platform import capacity, memory, resources
 from grid.protocol.errors import PeerError
 from grid.storage import trees
+from grid.worker.processes import low_priority
 from grid.worker.processes.process import Child
 from grid.worker.sandbox import kernel, usage
 
@@ -141,8 +142,10 @@ class Limits:
 def take_limits(limits: Limits) -> Limits:
     """Pin this process and its future children to the allowed cores, and take over its cgroup.
 
-    Return `limits` with `cgroup` filled in, if the daemon has a cgroup of its own.
+    Workers and installers get a low priority from now on. Return `limits` with `cgroup` filled in,
+    if the daemon has a cgroup of its own.
     """
+    low_priority.WANTED.set(True)
     if limits.cores:
         capacity.pin_to_cores(limits.cores)
     return replace(limits, cgroup=kernel.take_cgroup(kernel.own_cgroup()))

@@ -22,9 +22,11 @@ from grid.worker.sandbox.usage import read, total
 
 CGROUPS: Final = Path("/sys/fs/cgroup")
 CONTROLLERS: Final = ("cpu", "memory", "pids")
-"""The cgroup controllers to enable. With "cpu", the daemon and each job get equal shares of the
+"""The cgroup controllers to enable. With "cpu", the daemon and each job get fixed shares of the
 processor, however many processes a job starts.
 """
+JOB_CPU_WEIGHT: Final = 10
+"""A job's share. The daemon has the default of 100, so that its heartbeats stay prompt."""
 LINUX: Final = tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
@@ -74,6 +76,7 @@ class Cgroup:
         with suppress(OSError):
             self.folder.mkdir()
         limits = {
+            "cpu.weight": JOB_CPU_WEIGHT,
             "memory.high": memory_bytes,
             "memory.max": memory_bytes * 5 // 4,
             "memory.swap.max": 0,

@@ -35,6 +35,7 @@ def test_delegated_cgroup_gets_one_below_it_for_each_job(
     (job,) = tmp_path.glob("job-*")
     written = {file.name: file.read_text() for file in job.iterdir()}
     assert written == {
+        "cpu.weight": "10",
         "memory.high": "1000",
         "memory.max": "1250",
         "memory.swap.max": "0",
@@ -107,7 +108,7 @@ signal.pause()
         until(lambda: usage.total(job / "memory.events", b"high"), "the kernel slows the job")
         assert 64 < int(usage.read(job / "pids.current")) <= 80
         assert int(usage.read(job / "memory.current")) <= 510 << 20
-        assert usage.read(job / "cpu.weight") == usage.read(folder / "peer/cpu.weight")
+        assert int(usage.read(job / "cpu.weight")) < int(usage.read(folder / "peer/cpu.weight"))
     finally:
         own.send(signal.SIGCONT)
     assert "more than" in command.finish().error
