@@ -103,6 +103,8 @@ def _show(job: Mapping[str, Any]) -> None:
         else "no machine now. To see why, type: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
         "needs": ", ".join(job.get("needs", ())),
+        "priority": str(job.get("priority") or ""),
+        "gpus": f"{job['gpus']:g} per task" if job.get("gpus") else "",
         "verify": checks_of(job),
         "not copied": f"{format_size(uncopied)}, which so far only one machine has"
         if uncopied

@@ -4,6 +4,7 @@
 - `terminal.py` removes dangerous escape sequences from a job's output.
 - `text.py` formats numbers, lists and tables.
 - `overview.py` builds the tables of jobs and machines.
+- `offers.py` builds the columns about each machine's memory, GPUs and tags.
 - `links.py` describes how other machines are reached, or why they are not.
 - `progress.py` shows a running job's progress bars and its tasks' output.
 - `verify.py` describes how a job's results were verified.

@@ -18,7 +18,7 @@ from typing import Any
 
 from rich.cells import cell_len, set_cell_size
 
-from cli.display import links
+from cli.display import links, offers
 from cli.display.text import (
     CELL_CHARS_MAX,
     COLUMN_LEAST,
@@ -31,6 +31,7 @@ from cli.display.text import (
     format_age,
     format_duration,
     format_rate,
+    listed,
     plural,
     short,
     table,
@@ -52,6 +53,8 @@ UPDATES_MOST = 3
 LIVE_STATES = ("running", "pending")
 ENDED_STYLES = {"finished": "green", "failed": "red", "cancelled": "yellow", "removed": "dim"}
 OWNER_CHARS_MAX = 24
+OFFER_CHARS_MAX = 14
+"""The width of a machine's tags or GPUs. It is doubled on a wide terminal."""
 
 
 def overview(
@@ -166,8 +169,13 @@ def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
 def plain_machines(status: Mapping[str, Any]) -> list[Line]:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
     jobs, peers = list(status.get("jobs", ())), list(status.get("peers", ()))
+    offered = offers.columns(peers, models=True, chars_max=CELL_CHARS_MAX)
     return table(
-        ["machine", "id", "state", "cores", "address", "owner", "role", "version", "link", "note"],
+        [
+            *("machine", "id", "state", "cores", "address", "owner", "role", "version", "link"),
+            *offered,
+            "note",
+        ],
         [
             [
                 str(peer.get("name", "")) + " (this)" * (peer.get("id") == status.get("self")),
@@ -179,9 +187,10 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
                 str(peer.get("role", "")),
                 str(peer.get("version", "")),
                 str(peer.get("link") or ""),
+                *cells,
                 _whole_note(peer, jobs),
             ]
-            for peer, owner in zip(peers, _owners(peers), strict=True)
+            for peer, owner, *cells in zip(peers, _owners(peers), *offered.values(), strict=True)
         ],
     )
 
@@ -277,7 +286,13 @@ def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
 
 def _where(job: Mapping[str, Any], call: str) -> str:
     checked = job.get("verify", {}).get("checked")
-    return _place(job, call) + ("" if checked is None else f" ({checked:,} checked)")
+    remarks = [] if checked is None else [f"{checked:,} checked"]
+    if job.get("state") in LIVE_STATES:
+        if priority := job.get("priority"):
+            remarks.append(f"priority {priority}")
+        if gpus := job.get("gpus"):
+            remarks.append(f"{gpus:g} GPU{'s' * (gpus != 1)} per task")
+    return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
 
 
 def _place(job: Mapping[str, Any], call: str) -> str:
@@ -326,9 +341,9 @@ def _machines(
     ]
     rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
-        return _machine_table(rows, width)
+        return _machine_table(rows, width, height)
     notable = [row for row in rows if row[2][0] or row[1].get("id") == own][: max(height // 3, 1)]
-    lines = _machine_table(notable, width)
+    lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
     names_width = max(cell_len(name) for name, _, _ in others)
     cores_width = max(len(_cores_of(peer)) for _, peer, _ in others)
@@ -360,12 +375,23 @@ def _machines(
     return lines
 
 
-def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: int) -> list[Line]:
-    wide = width >= WIDE
-    has_links = width >= NARROW and any(peer.get("link") for _, peer, _ in rows)
-    return table(
+def _machine_table(
+    rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: int, height: int
+) -> list[Line]:
+    """Return a table of machines. If it has no room for the reasons why machines are idle, these
+    follow it, as far as they fit into `height` lines.
+    """
+    wide, peers = width >= WIDE, [peer for _, peer, _ in rows]
+    offered = offers.columns(peers, models=wide, chars_max=OFFER_CHARS_MAX * (1 + wide))
+    if width < NARROW:
+        offered.pop("memory", None)
+    # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
+    has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offered)
+    has_links = has_room and any(peer.get("link") for peer in peers)
+    lines = table(
         [
             *("machine", "cores", ""),
+            *offered,
             *(["address", "owner", "role"] if wide else []),
             *["link"] * has_links,
             "",
@@ -375,6 +401,7 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
                 name,
                 (bar(*_cores(peer), BAR_CHARS), "green") if _cores(peer)[1] else "",
                 _cores_of(peer),
+                *cells,
                 *(
                     [
                         str(peer.get("address", "")),
@@ -386,12 +413,23 @@ def _machine_table(rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: i
                 ),
                 *_link_and_note(peer, note, has_links),
             ]
-            for (name, peer, note), owner in zip(
-                rows, _owners([row[1] for row in rows]), strict=True
+            for (name, peer, note), owner, *cells in zip(
+                rows, _owners(peers), *offered.values(), strict=True
             )
         ],
         width,
     )
+    cut: dict[str, list[str]] = {}
+    for (name, peer, _), line in zip(rows, lines[1:], strict=True):
+        reason = clean(str(peer.get("idle_because") or ""))
+        if reason not in "".join(text for text, _ in line):
+            cut.setdefault(reason, []).append(name)
+    below = [
+        line
+        for reason, names in cut.items()
+        for line in wrap_line([(clean(f"{listed(names)}: {reason}"), "yellow")], width)
+    ]
+    return lines + below[: max(height - len(lines), 0)]
 
 
 def _link_and_note(peer: Mapping[str, Any], note: Cell, has_column: bool) -> list[Cell]:

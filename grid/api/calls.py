@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 from grid.api.analysis.captures import Captures
+from grid.api.errors import warn
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import SCALARS
 from grid.api.refs import Ref
@@ -122,9 +123,18 @@ def slots() -> int:
     """Return the number of tasks that can run at the same time.
 
     This counts the slots of all machines in the grid. In a plain `python job.py`, it counts only
-    this machine. Raises `GridError` if the connection to the grid is lost.
+    this machine. A machine that is slow to answer counts as it did the last time. If one has never
+    answered, the call waits a few seconds, and then warns that the number may be too low.
+
+    Like the clock, the number is not recorded, so a script that is restarted after a failure may
+    get another. `grid.submit(grid.slots).result()` gives the same number in every run of a job.
+
+    Raises `GridError` if the connection to the grid is lost.
     """
-    return int(current().requests.ask(wire.CountSlots).text)
+    reply = current().requests.ask(wire.CountSlots)
+    if reply.warning:
+        warn(reply.warning)
+    return int(reply.text)
 
 
 class Options:

@@ -347,6 +347,8 @@ class Reply(ToChild, tag=7, frozen=True):
     error: str = ""
     text: str = ""
     path: str = ""
+    warning: str = ""
+    """A message for the user about an answer that may be incomplete."""
 
 
 class Throttle(ToChild, tag=9, frozen=True):

@@ -156,8 +156,8 @@ async def _serve(
             driver.post(wire.Broken(str(error)))
         return
 
-    async def count_slots() -> int:
-        return slots.total
+    async def count_slots() -> tuple[int, str]:
+        return slots.total, ""
 
     data.count_slots = count_slots
 

@@ -58,6 +58,7 @@ from grid.peer.jobs.queries import JobQueries
 from grid.peer.jobs.submission import Submissions
 from grid.peer.jobs.verification import Verification
 from grid.peer.machine import Machine
+from grid.peer.members.inventory import Inventory
 from grid.peer.members.members import Members
 from grid.peer.members.membership import (
     ALONE_NOTE,
@@ -69,7 +70,7 @@ from grid.peer.members.membership import (
 )
 from grid.peer.members.newcomers import Newcomers
 from grid.peer.members.presence import Presence
-from grid.peer.members.profile import Profile, count_slots
+from grid.peer.members.profile import Profile
 from grid.peer.members.releases import Releases
 from grid.peer.migration import migrate
 from grid.peer.network import locations
@@ -187,6 +188,7 @@ class Peer:
     mesh: Mesh
     links: Links
     _solitude: Solitude
+    inventory: Inventory
     services: Services
     replicas: ReplicaManager
     access: Access
@@ -251,6 +253,9 @@ class Peer:
                 )
                 self.links = Links(self.mesh, node)
                 self._solitude = Solitude(self.mesh, node, self.links, self._rng)
+                self.inventory = Inventory(
+                    node, self.mesh, self._profile, overseer, self._solitude.why
+                )
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
                 fetcher = Fetcher(
@@ -283,7 +288,7 @@ class Peer:
                     slots,
                     overseer,
                     (options.memory_bytes or 0) // max(1, total),
-                    functools.partial(count_slots, node, self.identity.id, slots),
+                    self.inventory.count_slots,
                     self.files.answer,
                     sandbox=sandbox_of(machine.probe(), home, options),
                     limits=allowed,
@@ -430,6 +435,7 @@ class Peer:
         )
         queries = JobQueries(answers, mesh, membership.grid)
         owner_requests = OwnerRequests(jobs, queries, membership, overseer)
+        answers.machines = functools.partial(self.inventory.machines, runs=may_run)
         answers.for_owner = owner_requests.answer
         hosted = self._hosted = HostedJobs(jobs, led, queries, helper, store, copy_holder, overseer)
         replicas = self.replicas = hosted.replicas = ReplicaManager(
@@ -470,7 +476,7 @@ class Peer:
             helper.over,
             self.stop.cancel,
         )
-        self.links.name = members.name
+        self.links.name = self.inventory.name = members.name
         self.files.node.peers.members = KnownMembers(
             membership, members.directory, self.links, node, mesh, machine.wall_s
         )
@@ -531,6 +537,7 @@ class Peer:
             messages.FindBlob: about_jobs.find_blob,
             messages.Fetching: router.blobs.fetching,
             messages.Ask: answers.reply,
+            messages.Describe: self.inventory.answer,
             messages.Prepare: readiness.answer,
             **members.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
@@ -564,6 +571,7 @@ class Peer:
             self.links,
             self._solitude,
             Checkup(self._network, mesh, node, self.links, self._solitude, relays, self._profile),
+            self.inventory,
         )
         on_jobs = Commands(
             queries, job_list, submissions, hosted, led, presence, services, node, owner_requests

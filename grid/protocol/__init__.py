@@ -12,6 +12,7 @@ three files:
 - `lineage.py` proves that a peer was chosen to store a copy of a job's log.
 - `gossip/` checks and stores the announcements by which peers learn of jobs.
 - `policy.py` decides whether a peer may run a job.
+- `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.
 - `evidence.py` proves that a peer has returned a wrong result.
 - `sealing.py` encrypts a job's environment variables.
 - `answers.py` validates another peer's JSON answers about jobs.

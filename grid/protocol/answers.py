@@ -85,6 +85,8 @@ class Row(TypedDict):
     kept_until_s: NotRequired[Time]
     removed_s: NotRequired[Time]
     verify: NotRequired[Verified]
+    priority: NotRequired[int]
+    gpus: NotRequired[float]
 
 
 class Tally(TypedDict):
@@ -111,6 +113,8 @@ class Shown(TypedDict, total=False):
     replicas: list[Hex]
     uncopied_bytes: Count
     verify: Verified
+    priority: int
+    gpus: float
     branch: Hex
     errors: dict[str, str]
 

@@ -44,6 +44,9 @@ COMMANDS: Final = "commands"
 such a job lists the programs that a machine must have in order to take part.
 """
 
+DESCRIBE: Final = "describe"
+"""The peer answers the message `Describe`. See `grid.peer.members.inventory`."""
+
 ABILITIES: Final[dict[str, str]] = {
     COMMANDS: "run shell commands",
     PREPARE: "prepare a job's packages ahead of a takeover",
@@ -52,6 +55,7 @@ ABILITIES: Final[dict[str, str]] = {
     FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
     PATHS: "be reached through a relay, or act as one",
     GPUS: "take part in jobs that ask for a number of GPUs",
+    DESCRIBE: "tell its tags, memory and GPUs, or whose tasks it runs",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

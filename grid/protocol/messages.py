@@ -39,6 +39,7 @@ from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
+from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
 from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
@@ -124,6 +125,19 @@ class Resting(Message, tag=97, frozen=True):
     rests: bool
     departs: bool = False
     """True if the sender is about to leave the grid, so that its blobs need copies elsewhere."""
+
+
+class Describe(Message, tag=66, frozen=True):
+    """A request for the receiver's resources and their holders. The reply is `Described`.
+
+    Only peers with the feature `DESCRIBE` understand this message.
+    """
+
+
+class Described(Message, tag=67, frozen=True):
+    """The reply to `Describe`."""
+
+    occupancy: Occupancy
 
 
 # ---- stealing ----
@@ -464,6 +478,8 @@ class Question(msgspec.Struct, frozen=True):
     """Hashes of the output that the asker has shown to its user. If the receiver's output differs,
     it answers with an error. See `transcript.py`.
     """
+    for_progress: bool = False
+    """True if "explain" is asked for a progress line, which keeps repeating the question."""
 
 
 class Answer(Message, tag=41, frozen=True):
@@ -746,6 +762,8 @@ AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
     | PolicyChanged
+    | Describe
+    | Described
     | Resting
     | Steal
     | Give

@@ -15,6 +15,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `discards.py` deletes the blobs (stored files and objects) that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
+- `obstacles.py` says which machines could run the waiting tasks, and who holds them.
 - `tasks/` tracks each task from its creation to its result.
 - `helpers/` gives tasks to other peers and takes in their results.
 - `output/` records the text and the files that the script produces.

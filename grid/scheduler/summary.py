@@ -77,6 +77,8 @@ def describe(
             if spec.options.verify
             else {}
         ),
+        **({"priority": spec.priority} if spec.priority else {}),
+        **({"gpus": spec.gpus} if spec.gpus else {}),
         **({"branch": branch} if branch else {}),
         **(
             {"uncopied_bytes": known["uncopied_bytes"]}
@@ -223,7 +225,7 @@ def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
         # The total may still grow while a stage is open.
         "open": any(stage.get("open") for stage in stages),
         "peers": {peer: tally["done"] for peer, tally in peers[:ROW_PEERS_MAX]},
-        **({"verify": shown["verify"]} if "verify" in shown else {}),
+        **{key: shown[key] for key in ("verify", "priority", "gpus") if key in shown},
         # The caller sets this to False if the job's leader has been silent for a while.
         "reachable": True,
     }

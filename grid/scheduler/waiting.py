@@ -2,7 +2,7 @@
 
 The peer that leads the job calls `explain`, which inspects the job's scheduler. Each reason is a
 JSON object with a "code" for programs, a "text" for the user, and the number of "tasks" that it
-affects.
+affects. `obstacles.py` adds the reasons that lie with the grid's machines.
 """
 
 from __future__ import annotations
@@ -10,17 +10,24 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from dht.core.identity import PeerId
+from grid.scheduler.obstacles import Machines, in_words
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from grid.protocol.resources import Lack, Resources
     from grid.replication.state.job_state import JobState
     from grid.scheduler.job_run import JobRun
+    from grid.worker.slots import Slots
 
 PEERS_MAX: Final = 64
 """At most this many machines are listed as unable to run the job. Each entry gives the reason."""
 NAMED_MAX: Final = 3
 """A message names at most this many machines. A larger group is described without names."""
+RUNNING: Final = frozenset({"running", "elsewhere"})
+"""These codes mean that tasks are running. The job as a whole is not waiting in that case."""
+LACKS: Final[dict[Lack, str]] = {"tags": "no-tag", "gpus": "no-gpu", "memory": "no-memory"}
+"""The codes for tasks that need something which the leader doesn't have."""
 
 
 def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
@@ -75,11 +82,15 @@ def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
 
 
 def explain(
-    lead: JobRun, here: str, names: Callable[[Iterable[PeerId]], str]
+    lead: JobRun,
+    here: str,
+    names: Callable[[Iterable[PeerId]], str],
+    machines: Machines | None = None,
 ) -> list[dict[str, Any]]:
     """Return the reasons why tasks are waiting in a job that this peer leads.
 
-    `here` is this machine's name, and `names` returns the names of other machines.
+    `here` is this machine's name, and `names` returns the names of other machines. Without
+    `machines`, the reasons say nothing about what the other machines offer or who holds them.
     """
     if lead.is_ending:
         text = (
@@ -139,36 +150,73 @@ def explain(
     if elsewhere > 0:
         claims = lead.scheduler.claims
         peers = [peer for peer in claims.peers() if claims.total(peer) and peer not in installing]
-        if peers:
+        if peers and lead.helpers is not None and all(map(lead.helpers.has_no_room, peers)):
+            where = f"waiting for room on {some(peers, names)}"
+            add("queued", elsewhere, f"is {where}", f"are {where}")
+        elif peers:
             where = f"running or queued on {some(peers, names)}"
             add("elsewhere", elsewhere, f"is {where}", f"are {where}")
         else:
             # No other peer has reported that it holds the tasks yet, or this machine is still
             # fetching their inputs.
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
+    queues: dict[Resources, int] = {}
     for stage in runner.queue.stages():
-        options, slots = runner.store.stages[stage].options, runner.slots
-        if slots.offer.covers(options.needs):
-            continue
-        code, needed = "no-memory", f"with {options.memory_bytes >> 20} MiB of memory for each task"
-        if not slots.tags.issuperset(options.tags):
-            tags = " ".join(options.tags)
-            code, needed = "no-tag", f"that joined with --tag {tags}"
-        add(
-            code, runner.queue.count(stage), f"needs a machine {needed}", f"need a machine {needed}"
-        )
-        queued -= runner.queue.count(stage)
-    if queued > 0:
-        # The number of cores is never a reason why a task can't run here. A task that asks for more
-        # cores than this machine has simply takes all of them.
-        if runner.slots.total:
-            add("no-free-slot", queued, "is waiting for a free core", "are waiting for a free core")
-        else:
-            where = f"waiting for another machine: {here} runs no tasks"
-            add("no-slot", queued, f"is {where}", f"are {where}")
+        needs = runner.store.stages[stage].needs._replace(cpus=1)
+        queues[needs] = queues.get(needs, 0) + runner.queue.count(stage)
+    # Tasks that are counted alike share a reason, such as all that the leader could run itself.
+    counts: dict[tuple[str, str, str], int] = {}
+    for needs, tasks in queues.items():
+        wording = _waits_for(needs, runner.slots, here, machines)
+        counts[wording] = counts.get(wording, 0) + tasks
+    for (code, one, many), tasks in list(counts.items())[:PEERS_MAX]:
+        add(code, tasks, one, many)
+    if machines is not None:
+        kinds = list(queues)[:PEERS_MAX]
+        missing = {each["text"]: each for needs in kinds for each in machines.why_none(needs)}
+        suitable = [peer for needs in kinds for peer in machines.suitable(needs)]
+        reasons += [*missing.values(), *machines.why_taken([*suitable, *machines.queuing()])]
     if lead.helpers is not None:
         for peer, reason in list(lead.helpers.reasons.items())[:PEERS_MAX]:
             reasons.append(
                 {"code": "peer", "text": f"{names([peer])} can't run the job: {reason}", "tasks": 0}
             )
     return reasons
+
+
+def _waits_for(
+    needs: Resources, slots: Slots, here: str, machines: Machines | None
+) -> tuple[str, str, str]:
+    """Return the code for queued tasks with these needs, and its texts for one task and for many.
+
+    The code says what the leader itself lacks, whatever the other machines have. Cores are never
+    lacking: a task that asks for more than a machine has takes all of them.
+    """
+    if lack := slots.offer.lacks(needs):
+        what = f"a machine with {in_words(needs)}"
+        suitable = machines.suitable(needs) if machines else []
+        if machines is None or not suitable:
+            return LACKS[lack], f"needs {what}", f"need {what}"
+        code, what = LACKS[lack], f"{what}: {machines.names(suitable, 'or')}"
+    elif not slots.working:
+        now = " at the moment" if slots.total else ""
+        code, what = "no-slot", f"another machine: {here} runs no tasks{now}"
+    elif needs.gpus:
+        code, what = "no-free-slot", "a free core and GPU"
+    else:
+        code, what = (
+            "no-free-slot",
+            "a free core and memory" if needs.memory_bytes else "a free core",
+        )
+    return code, f"is waiting for {what}", f"are waiting for {what}"
+
+
+def concerns_machines(reasons: Iterable[dict[str, Any]], for_progress: bool) -> bool:
+    """Return True if asking the machines for their resources could add to these reasons.
+
+    A progress line shows no reasons while any of the job's tasks are running.
+    """
+    codes = {reason["code"] for reason in reasons}
+    if for_progress and not codes.isdisjoint(RUNNING):
+        return False
+    return not codes.isdisjoint({"elsewhere", "queued", "no-slot", "no-free-slot", *LACKS.values()})

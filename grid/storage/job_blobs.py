@@ -68,8 +68,8 @@ async def _give_up(task: Task | None, blob: bytes) -> None:
     pass
 
 
-async def _one() -> int:
-    return 1
+async def _one() -> tuple[int, str]:
+    return 1, ""
 
 
 def relayed(message: Relay, decoder: msgpack.Decoder[Any]) -> Any:
@@ -136,7 +136,8 @@ class JobData:
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
         deleted.
         """
-        self.count_slots: Callable[[], Awaitable[int]] = _one
+        self.count_slots: Callable[[], Awaitable[tuple[int, str]]] = _one
+        """A callback that returns the grid's slots, and a warning if the number may be too low."""
         self.files: Callable[[bytes], Awaitable[str]] | None = None
         """A callback that answers requests about the grid's shared file system (`grid://`)."""
         self.quota: Quota | None = None
@@ -294,7 +295,8 @@ class JobData:
                 case wire.Files(id_) if self.files is not None:
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
-                    reply = wire.Reply(id_, text=str(await self.count_slots()))
+                    count, warning = await self.count_slots()
+                    reply = wire.Reply(id_, text=str(count), warning=warning)
         # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:
             reply = wire.Reply(message.id, error=f"{error}" or type(error).__name__)

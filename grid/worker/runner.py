@@ -210,6 +210,14 @@ class TaskRunner:
         return Resources(cpus, memory_bytes, gpus)
 
     @property
+    def held_s(self) -> float:
+        """The longest time for which one of the workers has been busy without a break."""
+        now_s = trio.current_time()
+        return max(
+            (now_s - each.busy_since_s for each in self.workers if each.bundles), default=0.0
+        )
+
+    @property
     def width(self) -> int:
         """The number of this job's tasks that the machine runs at once, under its current load.
 
@@ -420,6 +428,8 @@ class TaskRunner:
         # the tasks that ran in the meantime must run again. The check may therefore be postponed
         # only for pure tasks (those that are safe to repeat).
         checks_late = stage.options.pure and not self.supervisor.was_tainted
+        if not worker.bundles:
+            worker.busy_since_s = trio.current_time()
         worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
         return 1
 

@@ -71,6 +71,8 @@ class WorkerHandle:
         self.token = token
         """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
+        self.busy_since_s = 0.0
+        """The time on trio's clock at which the worker last went from no bundle to one."""
         self.blocked = False
         self.gone = False
         self.retired = False

@@ -85,9 +85,9 @@ class Services:
     """The peer's own nursery, for background work that may outlive the job that started it."""
     worker_bytes_max: int = 0
     """The memory limit of a worker whose tasks don't declare a limit. Zero means unlimited."""
-    count_slots: Callable[[], Awaitable[int]] | None = None
+    count_slots: Callable[[], Awaitable[tuple[int, str]]] | None = None
     """A function that returns the number of slots (tasks that can run at once) in the whole
-    grid.
+    grid, and a warning for the user if that number may be too low.
     """
     files: Callable[[JobId, Exchange, bytes], Awaitable[str]] | None = None
     """A function that answers a job's request to `grid://`, the grid's shared file system. Its

@@ -41,6 +41,7 @@ class FakePeer:
         """The number of tasks whose results are sent in one `Result` message."""
         self.window_bytes = 1 << 20
         self.results_as_files = False
+        self.slots_warning = ""
         self.script_folder = str(folder)
         self.child = Channel(theirs, wire.to_child_decoder)
         self.setup = wire.Setup(
@@ -139,7 +140,7 @@ class FakePeer:
                 assert known.stat().st_size == size
                 self.post(wire.Reply(id_, path=str(known)))
             case wire.CountSlots(id_):
-                self.post(wire.Reply(id_, text="3"))
+                self.post(wire.Reply(id_, text="3", warning=self.slots_warning))
             case wire.ListInputs(id_):
                 import json
 

@@ -655,6 +655,13 @@ def test_executor_says_how_much_it_can_take(peer: FakePeer) -> None:
     assert (grid.Executor()._max_workers, grid.Executor(5)._max_workers, grid.slots()) == (3, 5, 3)
 
 
+def test_slots_warns_at_the_callers_line_if_a_machine_is_missing(peer: FakePeer) -> None:
+    peer.slots_warning = "grid.slots() may be too low: lap did not answer"
+    with pytest.warns(UserWarning, match="lap did not answer") as caught:
+        assert grid.slots() == 3
+    assert caught[0].filename == __file__
+
+
 class Thing:
     """An object whose lifetime a test can observe."""
 

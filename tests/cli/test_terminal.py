@@ -397,3 +397,28 @@ def test_wide_names_keep_the_moving_lines_on_one_line_each(
     monkeypatch.setenv("COLUMNS", "11")
     Console().live([[("計算計算計算計算", "")], [("e\u0301" * 20, "")], [("x" * 20, "")]])
     assert capsys.readouterr().err.splitlines() == ["計算計算…", "e\u0301" * 9 + "…", "x" * 9 + "…"]
+
+
+def test_status_shows_offers_and_the_whole_reason_for_a_rest_in_80_columns() -> None:
+    plain = {"tags": [], "gpus": [], "memory_bytes": 16 << 30, "link": "direct"}
+    card = {"id": "0", "name": "NVIDIA GeForce RTX 4090", "memory_bytes": 24 << 30}
+    why = "works only from 19:00 to 07:00, and somebody is using it"
+    large = plain | {"tags": ["big", "ssd"], "gpus": [card] * 2, "gpus_busy": 0.5}
+    status = {
+        "peers": [machine(1, **plain), machine(2, **large, idle_because=why), machine(3)],
+        "jobs": [job(1, state="running", priority=5, gpus=0.5)],
+    }
+
+    def words(lines: list[list[tuple[str, str]]]) -> list[str]:
+        return [" ".join("".join(text for text, _ in line).split()) for line in lines]
+
+    *_, running, _, titles, first, second, old, reason = words(overview(status, 80, 24))
+    assert running.endswith("ws01 (priority 5, 0.5 GPUs per task)")
+    assert titles == "machine cores memory gpus tags"
+    assert first.endswith("1/8 16G")
+    assert "2/8 16G 0.5/2 big,ssd works only" in second
+    assert old.endswith("3/8 ? ? ?")
+    assert reason == f"ws02: {why}"
+    assert f"0.5/2 RTX 4090 24G big,ssd {why}" in words(plain_machines(status))[2]
+    titles = words(overview({"peers": [machine(1, **plain)]}, 80, 24))[2]
+    assert titles == "machine cores memory link"

@@ -253,7 +253,7 @@ def test_machine_that_is_off_is_gone_and_never_unreachable(play, power):
     play(plot)
 
 
-def test_status_neither_dials_nor_blames_members_that_are_merely_unconnected(play, monkeypatch):
+def test_status_dials_unconnected_members_once_for_their_resources(play, monkeypatch):
     monkeypatch.setattr(limits, "NEIGHBOURS", 2)
 
     async def plot(story, *hosts):
@@ -262,11 +262,14 @@ def test_status_neither_dials_nor_blames_members_that_are_merely_unconnected(pla
         mesh = host.peer.mesh
         for idle in sorted({*mesh.connected()} - {*mesh.neighbours()}):
             await mesh.close(idle)
-        dials = mesh.counters["dials"]
+        dials, unconnected = mesh.counters["dials"], len(hosts) - 1 - len(mesh.connected())
+        assert unconnected
+        assert await host.peer.inventory.count_slots() == (2 * len(hosts), "")
+        assert mesh.counters["dials"] == dials
         for _ in range(3):
             peers = (await host.ask("status", {}))["peers"]
             await trio.sleep(1)
-        assert {each["link"] for each in peers[1:]} == {"direct", None}
-        assert mesh.counters["dials"] == dials
+        assert [(each["link"], each["tags"]) for each in peers[1:]] == [("direct", [])] * 5
+        assert mesh.counters["dials"] == dials + unconnected
 
     play(plot, 6)

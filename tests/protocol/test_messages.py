@@ -22,6 +22,8 @@ from grid.protocol.messages import (
     Chunks,
     Claims,
     Completed,
+    Describe,
+    Described,
     Discard,
     Dismissed,
     Drop,
@@ -63,6 +65,7 @@ from grid.protocol.messages import (
     decode,
     encode,
 )
+from grid.protocol.occupancy import Device, Holder, Occupancy
 from grid.protocol.policy import Policy
 from grid.protocol.signed import Signed
 from tests.doubles.material import announcement, signed_spec
@@ -106,6 +109,8 @@ EXAMPLES: list[Message] = [
     Enlisted(3),
     Prepare(J, b"key"),
     Prepared("unable", "no room"),
+    Describe(),
+    Described(Occupancy(4, 1, 1 << 30, (Device("0"),), ("big",), (Holder(b"o" * 20, J, slots=1),))),
     Mail(J, b"branch", 1, 2, b"data"),
     Dismissed(J, b"branch", 3),
     Survey(J, b"branch"),

@@ -58,12 +58,13 @@ REPLIES = {
     "Chunks",
     "RosterPage",
 }
-REPLIES |= {"Prepared"}
+REPLIES |= {"Prepared", "Described"}
 FOR_ALL = {
     "Announcement",
     "JobsWanted",
     "PolicyChanged",
     "Resting",
+    "Describe",
     "Ask",
     "Renew",
     "Fetching",

@@ -28,6 +28,7 @@ from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
 from grid.protocol.transcript import Span, Transcript
+from grid.scheduler.waiting import RUNNING
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
@@ -40,14 +41,11 @@ QUIET_SHARE: Final = 0.1
 """The pause before the follower asks again why the job is waiting. It is given as a fraction of the
 time for which the job has been quiet.
 """
-EXPLAIN_S: Final = 2.0
+EXPLAIN_S: Final = 3.0
+"""The time limit for asking why the job is waiting. The leader may have to ask other machines."""
 UNKNOWN: Final = "?"
 """The branch name that the first poll sends. No branch has this name, so the answering peer always
 checks the hashes of the output that was already shown.
-"""
-RUNNING: Final = frozenset({"running", "elsewhere"})
-"""These codes of `grid explain` mean that tasks are running. The job is not waiting in that
-case.
 """
 
 
@@ -205,7 +203,8 @@ class Follower:
         """
         reasons: list[dict[str, Any]] = []
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
-            reasons = (await self._queries.ask(self._job, "explain", {}))[0]["reasons"]
+            answer, _ = await self._queries.ask(self._job, "explain", {"for_progress": True})
+            reasons = answer["reasons"]
         runs = any(reason.get("code") in RUNNING for reason in reasons)
         text = (
             ""

@@ -18,6 +18,7 @@ from dht.node import Unanswered
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call, Handler
+from grid.peer.members.inventory import Inventory, status_keys
 from grid.peer.members.profile import read_info, row
 from grid.peer.members.releases import Releases, read_any_info, update_checks
 from grid.peer.policy import refusals
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from grid.peer.network.links import Links
     from grid.peer.network.solitude import Solitude
     from grid.peer.policy.quarantine import Quarantine
+    from grid.protocol.occupancy import Occupancy
     from grid.transport.mesh import Mesh
 
 STATUS_PEERS_MAX: Final = 1_000
@@ -74,6 +76,7 @@ class GridCommands:
     links: Links
     solitude: Solitude
     checkup: Checkup
+    inventory: Inventory
 
     def table(self) -> dict[str, Handler]:
         """Return the handlers, keyed by the method names that clients send."""
@@ -99,6 +102,11 @@ class GridCommands:
                 await self.job_list.rows({row["leader"] for row in self.jobs.known().values()})
             )
 
+        accounts: dict[PeerId, Occupancy | None] = {}
+
+        async def ask_resources() -> None:
+            accounts.update(await self.inventory.survey())
+
         async def ask(contact: Any) -> None:
             try:
                 rows[contact.id] |= read_any_info(await self.node.ask_info(contact, STATUS_S))
@@ -109,6 +117,7 @@ class GridCommands:
         with trio.move_on_after(STATUS_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ask_jobs)
+                nursery.start_soon(ask_resources)
                 for contact in contacts:
                     nursery.start_soon(ask, contact)
         unreachable = self.links.unreachable()
@@ -142,7 +151,7 @@ class GridCommands:
         roles = self.members.directory.roles()
         for peer, found in (*rows.items(), (me, own)):
             found["role"] = roles.get(peer, "")
-            found |= self._link(peer, unreachable.get(peer, ""))
+            found |= self._link(peer, unreachable.get(peer, "")) | status_keys(accounts.get(peer))
         for peer, address in presence.copies().items():
             (own if peer == me else rows.get(peer, {}))["copy"] = address
         for peer, owner, job, until_s in self.quarantine.findings():

@@ -34,8 +34,9 @@ from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
 from grid.protocol.messages import Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_run import JobRun
+from grid.scheduler.obstacles import Machines
 from grid.scheduler.summary import STAGES_TOLD_MAX, outcome_of
-from grid.scheduler.waiting import explain, leaderless, why_held
+from grid.scheduler.waiting import concerns_machines, explain, leaderless, why_held
 from grid.storage.job_output import JobOutput
 
 CANCEL_S: Final = 8.0
@@ -82,6 +83,10 @@ class JobAnswers:
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
     """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
+    machines: Callable[[JobRun, bool], Awaitable[Machines]] | None = None
+    """A function that asks the grid's machines for their resources, for `grid explain`. Its last
+    argument is true if the reasons are only for a progress line.
+    """
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
         """Answer a question about a job from the member `asker`. `method` names the question.
@@ -128,18 +133,23 @@ class JobAnswers:
                     await self._cancel(run)
                 return {"state": output.state}, b""
             case "explain":
-                return {"reasons": self._explain(run) if run is not None else []}, b""
+                for_progress = bool(params.get("for_progress"))
+                return {"reasons": await self._explain(run, for_progress) if run else []}, b""
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
         raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
 
-    def _explain(self, run: JobRun) -> list[dict[str, Any]]:
+    async def _explain(self, run: JobRun, for_progress: bool) -> list[dict[str, Any]]:
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
             return reasons + self.refusing(run.spec)
-        return explain(run, self.jobs.names([self.jobs.me]), self.jobs.names) + self.refusing(
-            run.spec
-        )
+        here = self.jobs.names([self.jobs.me])
+        reasons = explain(run, here, self.jobs.names)
+        if self.machines is not None and concerns_machines(reasons, for_progress):
+            machines = await self.machines(run, for_progress)
+            # Tasks may have started or ended while the machines were asked.
+            reasons = explain(run, here, self.jobs.names, machines)
+        return reasons + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:
         """Return the answer to another peer's message. Raises ControlError, RefusedError."""

@@ -17,6 +17,7 @@ set of signed statements that admit, extend and revoke members, and every peer h
 - `commands.py` handles the user's commands to invite, revoke and export keys.
 - `directory.py` remembers the machines' names, even while they are offline.
 - `profile.py` describes this peer to other peers.
+- `inventory.py` finds out what each machine offers and who holds it, with the help of `polling.py`.
 - `releases.py` finds the peers that need a newer release.
 - `presence.py` reports to the user when machines and jobs come and go.
 """

@@ -12,25 +12,19 @@ import getpass
 import os
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, TypeAlias
 
-import trio
-
 import grid
 from dht.address import format_address, hosts_served
-from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from dht.core.messages import Count
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
-from dht.node import Node, Unanswered
 from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
 from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, features
-from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
 from grid.replication import placement
 from grid.transport.dialling import ADDRESSES_OFFERED_MAX
@@ -41,10 +35,6 @@ LEADS_LISTED_MAX: Final = 8
 IDLE_CHARS_MAX: Final = 200
 """The maximum length of the text that says why this peer takes no work. A longer text is truncated,
 so that the info fits into a datagram.
-"""
-SLOTS_S: Final = 1.0
-"""The time that other peers get to report their slots. It is short because a user's script is
-waiting to learn the grid's total number of slots.
 """
 Runs: TypeAlias = Literal["all", "trusted", "own"]
 """The setting that says whose jobs a peer runs: those of all members, those of trusted members, or
@@ -135,11 +125,12 @@ class Profile:
                 self.idle_because()[:IDLE_CHARS_MAX],
                 self.trust.policy.sandbox,
                 self.trust.policy.network,
-                self._runs(),
+                self.runs(),
             )
         )
 
-    def _runs(self) -> Runs:
+    def runs(self) -> Runs:
+        """Return whose jobs this peer runs."""
         if not self.membership.roles & Role.WORK:
             return "own"
         if self.trust.policy.sandbox or self.trust.policy.trusts_all:
@@ -187,27 +178,6 @@ def row(
         "allows_network": network,
         "runs": runs,
     }
-
-
-async def count_slots(node: Node, me: PeerId, own: Slots) -> int:
-    """Add up the slots of this peer and of all other peers that answer in time.
-
-    Other peers that run only their own jobs are not counted. The result is at least 1.
-    """
-    total = own.working
-
-    async def ask(contact: Any) -> None:
-        nonlocal total
-        with suppress(OSError, Unanswered, CodecError):
-            info = read_info(await node.ask_info(contact, SLOTS_S))
-            total += info["slots"]["total"] if info["runs"] != "own" else 0
-
-    with trio.move_on_after(SLOTS_S):
-        async with trio.open_nursery() as nursery:
-            for contact in await node.crawl():
-                if contact.id != me:
-                    nursery.start_soon(ask, contact)
-    return max(1, total)
 
 
 def user() -> str:

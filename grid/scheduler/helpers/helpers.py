@@ -214,6 +214,10 @@ class Helpers:
         """Return True if a peer's heartbeats show that it is set up to run the job's tasks."""
         return peer in self._known and peer not in self.reasons
 
+    def has_no_room(self, peer: PeerId) -> bool:
+        """Return True if a peer's last heartbeat says that all its tasks of the job are queued."""
+        return peer in self._known and self._known[peer][0] == 0
+
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer's request for tasks with a `Give` or a `Nothing`.
 

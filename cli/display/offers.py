@@ -1,0 +1,66 @@
+"""Builds the columns of `grid status` about each machine's memory, GPUs and tags.
+
+A column is left out if no machine has anything in it. A machine of an earlier release doesn't tell
+what it offers, and neither does one that isn't reachable. Its cells then hold a question mark.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from cli.display.text import clean, fit
+
+UNKNOWN = "?"
+GIB = 1 << 30
+
+
+def columns(
+    peers: Sequence[Mapping[str, Any]], *, models: bool, chars_max: int
+) -> dict[str, list[str]]:
+    """Return each column's cells by its title, with one cell for each machine.
+
+    With `models`, the GPUs are named as well as counted. No cell is wider than `chars_max`.
+    """
+    found = {
+        "memory": [_size(int(peer.get("memory_bytes") or 0)) for peer in peers],
+        "gpus": [_gpus(peer, models) for peer in peers],
+        "tags": [",".join(map(str, peer.get("tags") or ())) for peer in peers],
+    }
+    return {
+        title: [
+            UNKNOWN if _is_unknown(peer) else fit(clean(cell), chars_max)
+            for peer, cell in zip(peers, cells, strict=True)
+        ]
+        for title, cells in found.items()
+        if any(cells)
+    }
+
+
+def _is_unknown(peer: Mapping[str, Any]) -> bool:
+    return peer.get("tags") is None and peer.get("state") != "gone"
+
+
+def _gpus(peer: Mapping[str, Any], models: bool) -> str:
+    """Return the busy and the offered GPUs, as in "0.5/2" or "0.5/2 RTX 4090 24G"."""
+    if not (devices := peer.get("gpus")):
+        return ""
+    kinds = Counter(
+        f"{_model(str(each['name']))} {_size(int(each['memory_bytes']))}".strip()
+        for each in devices
+        if models
+    )
+    named = " + ".join(filter(None, kinds))
+    return f"{round(float(peer.get('gpus_busy') or 0), 2):g}/{len(devices)} {named}".strip()
+
+
+def _model(name: str) -> str:
+    return name.removeprefix("NVIDIA ").removeprefix("GeForce ")
+
+
+def _size(size: int) -> str:
+    """Format memory as `--memory` accepts it, as in "512M" or "16G". Return "" for 0."""
+    if size >= GIB:
+        return f"{size / GIB:.0f}G" if size >= 10 * GIB else f"{round(size / GIB, 1):g}G"
+    return f"{size >> 20}M" if size else ""

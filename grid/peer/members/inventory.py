@@ -1,0 +1,277 @@
+"""Tells other machines what this one offers and who holds it, and finds out the same about them.
+
+`grid status`, `grid explain` and `grid.slots()` use the answers. A job's leader can't learn them
+from requests for tasks, because a busy machine sends none until it is that job's turn.
+
+- Machines are asked only while somebody wants to know, and answers are remembered (`polling.py`).
+  The larger the grid, the longer an answer is used, so that the rate of requests stays the same.
+- The request `Describe` needs a connection, which may be relayed. A machine of an earlier release
+  doesn't understand it. Such a machine is asked for its row of `grid status` over the DHT, which
+  gives only its slots.
+- Counting slots opens no connection, because every script may do it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from dht.node import Contact, Unanswered
+from grid.ipc.phrases import series
+from grid.peer.members.polling import ANSWER_S, Poll
+from grid.peer.members.releases import read_any_info
+from grid.protocol import features
+from grid.protocol.codec import CodecError
+from grid.protocol.messages import Describe, Described, decode, encode
+from grid.protocol.occupancy import HOLDERS_MAX, TAGS_MAX, TEXT_CHARS_MAX, Device, Holder, Occupancy
+from grid.scheduler.obstacles import Machines
+from grid.scheduler.waiting import some
+from grid.transport.errors import TransportError
+from grid.worker.gpu_devices import card_of
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from dht.supervision import Nursery
+    from grid.peer.members.profile import Profile
+    from grid.protocol.job import JobSpec
+    from grid.scheduler.job_run import JobRun
+    from grid.transport.mesh import Mesh
+    from grid.worker.slots import Runner, Slots
+
+REQUESTS_PER_S: Final = 20.0
+"""The average rate at which machines are asked, however often commands and scripts want to know."""
+PROGRESS_REQUESTS_PER_S: Final = 2.0
+"""The lower rate for a waiting job's progress line, which stays on a screen for hours."""
+CRAWL_AGE_S: Final = 60.0
+"""The time for which a crawl is used. It finds the members that the routing table has no room for,
+which happens only in a grid of hundreds.
+"""
+SURVEY_S: Final = 1.5
+"""The time that a command waits for the machines' accounts. It is below the time limits of
+`grid status` and of the progress line.
+"""
+COUNT_S: Final = 5.0
+"""The time that `grid.slots()` waits for a machine of which nothing is known."""
+ASK_AGAIN_S: Final = 0.5
+"""The pause before a member whose datagram got no answer is asked again."""
+AUTOMATIC_TAGS: Final = ("peer:", "machine:")
+"""The beginnings of the tags that every machine has, and that `grid status` leaves out."""
+
+
+class Inventory:
+    """The resources of the grid's machines, as far as this peer knows them."""
+
+    def __init__(
+        self, node: Node, mesh: Mesh, profile: Profile, nursery: Nursery, alone: Callable[[], str]
+    ) -> None:
+        """`alone` returns the reason why this peer reaches none of the other members, or ""."""
+        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        """A function that returns a member's name, even if it has never been connected."""
+        self._node = node
+        self._mesh = mesh
+        self._profile = profile
+        self._alone = alone
+        self._devices: tuple[Device, ...] = ()
+        self._far: dict[PeerId, Contact] = {}
+        """The members that the last crawl found, but that are not in the routing table."""
+        self._crawls: Poll[bool] = Poll(self._crawl, nursery)
+        self._accounts: Poll[Occupancy] = Poll(self._connect_and_ask, nursery)
+        self._counts: Poll[Occupancy] = Poll(self._ask, nursery)
+
+    # ---- this machine ----
+
+    async def answer(self, peer: PeerId, message: Describe) -> Described:
+        """Answer another member's request for this machine's account."""
+        return Described(await self._own())
+
+    async def _own(self) -> Occupancy:
+        slots = self._profile.slots
+        if tuple(each.id for each in self._devices) != slots.gpus.devices:
+            # The first question to the GPUs' driver may take seconds.
+            self._devices = await trio.to_thread.run_sync(
+                _devices, slots.gpus.devices, abandon_on_cancel=True
+            )
+        tags = sorted(tag for tag in slots.tags if len(tag) <= TEXT_CHARS_MAX)[:TAGS_MAX]
+        holders = [_holder(runner, slots) for runner in slots.runners]
+        holders = [each for each in holders if each.slots or each.gpus or each.queued]
+        holders.sort(key=lambda each: (-each.gpus, -each.slots, -each.awaited_slots))
+        rests_because = "leaving" if self._profile.leaving else slots.rests_because
+        return Occupancy(
+            slots.total,
+            slots.busy,
+            slots.memory_bytes,
+            self._devices,
+            tuple(tags),
+            tuple(holders[:HOLDERS_MAX]),
+            rests_because[:TEXT_CHARS_MAX],
+            is_shared=self._profile.runs() != "own",
+            is_whole=len(tags) == len(slots.tags),
+        )
+
+    # ---- the whole grid ----
+
+    async def survey(self, for_progress: bool = False) -> dict[PeerId, Occupancy | None]:
+        """Return the account of each running member, with this machine's first.
+
+        The value is None for a machine that has not answered yet. With `for_progress`, older
+        answers are good enough. This method returns after about `SURVEY_S` at the latest.
+        """
+        rate = PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S
+        with trio.move_on_after(SURVEY_S):
+            await self._refresh(self._accounts, rate, SURVEY_S)
+        found: dict[PeerId, Occupancy | None] = {self._mesh.id: await self._own()}
+        for peer in self._members():
+            found[peer] = account = self._accounts.get(peer)
+            if account is not None:
+                age_s = trio.current_time() - self._accounts.answered_s(peer)
+                holders = [replace(each, held_s=each.held_s + age_s) for each in account.holders]
+                found[peer] = replace(account, holders=tuple(holders))
+        return found
+
+    async def machines(
+        self, run: JobRun, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
+    ) -> Machines:
+        """Survey the machines for a job that this peer leads. `runs` says which accept the job."""
+        accounts = await self.survey(for_progress)
+        unfit = run.helpers.reasons if run.helpers is not None else {}
+        return Machines(
+            run.job,
+            run.spec,
+            accounts,
+            lambda peer: runs(peer, run.spec) and peer not in unfit,
+            self.name,
+            self._profile.jobs.board.spec,
+            self._node.clock(),
+        )
+
+    async def count_slots(self) -> tuple[int, str]:
+        """Return the number of slots in the grid, and a warning if the number may be too low.
+
+        Machines that rest are not counted, and neither are others that run only their own jobs. The
+        number is at least 1. A machine that is slow to answer counts as it did the last time.
+        """
+        asked = self._members()
+        await self._refresh(self._counts, REQUESTS_PER_S, COUNT_S)
+        total, silent, members = self._profile.slots.working, [], self._members()
+        # A machine may have been dropped from the members during the wait, for being too slow.
+        for peer in dict.fromkeys([*asked, *members]):
+            account = self._counts.get(peer) or self._accounts.get(peer)
+            if account is None and not self._node.has_left(peer):
+                silent.append(peer)
+            elif account and peer in members and account.is_shared and not account.rests_because:
+                total += account.slots
+        if silent:
+            why = f"{some(silent, lambda few: series(map(self.name, few)))} did not answer"
+        elif not self._crawls.get(self._mesh.id):
+            why = "the search for the grid's machines has not ended"
+        else:
+            why = self._alone()
+        return max(1, total), why and f"grid.slots() may be too low: {why}. See: grid status"
+
+    def _members(self) -> dict[PeerId, None]:
+        """Return the other members that seem to be running, and that this peer can talk to."""
+        contacts = [each.id for each in self._node.contacts()]
+        others = {self._mesh.id, *self._mesh.incompatible()}
+        return {
+            peer: None
+            for peer in (*self._mesh.connected(), *contacts, *self._far)
+            if peer not in others and not self._node.has_left(peer)
+        }
+
+    async def _refresh(self, poll: Poll[Occupancy], rate: float, first_s: float) -> None:
+        """Bring the answers up to date, at an average of at most `rate` requests per second."""
+        members = self._members()
+        age_s = len(members) / rate
+        # The known members are asked during the crawl, which one dead machine can hold up.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._crawls.refresh, [self._mesh.id], CRAWL_AGE_S, first_s)
+            await poll.refresh(members, age_s, first_s)
+        if any(peer not in members for peer in self._members()):
+            await poll.refresh(members | self._members(), max(age_s, first_s), first_s)
+
+    async def _crawl(self, me: PeerId) -> bool:
+        await self._node.ready.wait()
+        found = await self._node.crawl()
+        near = {me, *(each.id for each in self._node.contacts())}
+        self._far = {each.id: each for each in found if each.id not in near}
+        return True
+
+    # ---- one other machine ----
+
+    async def _connect_and_ask(self, peer: PeerId) -> Occupancy | None:
+        with suppress(TransportError):
+            await self._mesh.connect(peer, [self._far[peer].address] if peer in self._far else ())
+            return await self._ask(peer)
+        return None
+
+    async def _ask(self, peer: PeerId) -> Occupancy | None:
+        """Ask a machine over its connection if possible, and otherwise over the DHT."""
+        while True:
+            with suppress(TransportError, trio.TooSlowError, OSError, Unanswered):
+                try:
+                    return await self._ask_once(peer)
+                except CodecError:
+                    return None
+            # Nothing else would notice that a machine outside the routing table has died.
+            self._far.pop(peer, None)
+            if peer not in self._members():
+                return None
+            await trio.sleep(ASK_AGAIN_S)
+
+    async def _ask_once(self, peer: PeerId) -> Occupancy | None:
+        hello = self._mesh.hello(peer)
+        if hello is not None and features.DESCRIBE in hello.features:
+            answer = decode(await self._mesh.request(peer, encode(Describe()), ANSWER_S))
+            return answer.occupancy if isinstance(answer, Described) else None
+        if (contact := self._far.get(peer) or await self._node.locate(peer)) is None:
+            raise Unanswered(f"peer {peer.hex()[:8]} was not found in the DHT")
+        row = read_any_info(await self._node.ask_info(contact))
+        slots = row["slots"]
+        return Occupancy(
+            slots["total"], slots["busy"], is_shared=row["runs"] != "own", is_whole=False
+        )
+
+
+def status_keys(account: Occupancy | None) -> dict[str, Any]:
+    """Return the keys about resources in a machine's row of `grid status --json`."""
+    if account is None or not (account.is_whole or account.tags):
+        return dict.fromkeys(("tags", "memory_bytes", "gpus", "gpus_busy"))
+    return {
+        "tags": [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)],
+        "memory_bytes": account.memory_bytes,
+        "gpus": [
+            {"id": each.id, "name": each.name, "memory_bytes": each.memory_bytes}
+            for each in account.gpus
+        ],
+        "gpus_busy": round(sum((each.gpus for each in account.holders), 0.0), 6),
+    }
+
+
+def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
+    return tuple(
+        Device(each, card.name[:TEXT_CHARS_MAX], card.memory_bytes)
+        if (card := card_of(each))
+        else Device(each)
+        for each in ids
+    )
+
+
+def _holder(runner: Runner, slots: Slots) -> Holder:
+    """Return what one job holds and waits for on this machine."""
+    used, demands = runner.in_use, runner.demands()
+    largest = min(max((each.needs.cpus for each in demands), default=0), slots.total)
+    is_awaited = largest > slots.free > 0 and not slots.spare
+    return Holder(
+        *runner.party,
+        slots=used.cpus,
+        memory_bytes=used.memory_bytes,
+        gpus=used.gpus,
+        held_s=runner.held_s,
+        queued=sum(each.tasks for each in demands),
+        awaited_slots=largest if is_awaited else 0,
+    )

@@ -1,0 +1,79 @@
+"""Defines a machine's account of the resources that it offers, and of the jobs that hold them.
+
+A machine sends its `Occupancy` on request. The account is only shown to users and added up for
+`grid.slots()`, and no task is placed by it. Every list and text in it has a limit.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from grid.protocol import codec
+from grid.protocol.job import PRIORITY_MAX
+from grid.protocol.resources import GPUS_MAX, Resources
+
+HOLDERS_MAX: Final = 32
+"""The most jobs in one account. Those that hold the most are listed."""
+TAGS_MAX: Final = 128
+TEXT_CHARS_MAX: Final = 200
+"""The longest tag, name or reason in an account."""
+
+Amount = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+Part = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]
+Id = Annotated[bytes, msgspec.Meta(max_length=32)]
+Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+
+
+class Device(codec.Struct, frozen=True):
+    """One GPU. Its name is "" and its memory is 0 if the machine's driver doesn't tell them."""
+
+    id: Text
+    """The device, as CUDA_VISIBLE_DEVICES names it."""
+    name: Text = ""
+    memory_bytes: Amount = 0
+
+
+class Holder(codec.Struct, frozen=True):
+    """A job that has running or queued tasks on the machine."""
+
+    owner: Id
+    job: Id
+    priority: Annotated[int, msgspec.Meta(ge=-PRIORITY_MAX, le=PRIORITY_MAX)] = 0
+    slots: Amount = 0
+    memory_bytes: Amount = 0
+    gpus: Part = 0.0
+    held_s: Part = 0.0
+    """The longest time for which one of the job's workers has been busy without a break. It is a
+    duration, because the machines' clocks may differ.
+    """
+    queued: Amount = 0
+    """The number of the job's tasks that wait on the machine."""
+    awaited_slots: Amount = 0
+    """The slots that one of these tasks needs, if the free slots are held back for it, or 0."""
+
+
+class Occupancy(codec.Struct, frozen=True):
+    """A machine's resources and their holders."""
+
+    slots: Amount = 0
+    busy: Amount = 0
+    """The number of slots in use."""
+    memory_bytes: Amount = 0
+    gpus: Annotated[tuple[Device, ...], msgspec.Meta(max_length=GPUS_MAX)] = ()
+    tags: Annotated[tuple[Text, ...], msgspec.Meta(max_length=TAGS_MAX)] = ()
+    holders: Annotated[tuple[Holder, ...], msgspec.Meta(max_length=HOLDERS_MAX)] = ()
+    rests_because: Text = ""
+    """The reason why the machine starts no tasks, such as "paused", or "" if it does."""
+    is_shared: bool = True
+    """False if the machine runs only its own jobs."""
+    is_whole: bool = True
+    """False if the machine may offer more than is listed. Either its release tells only its slots,
+    or its tags exceed the limits.
+    """
+
+    @property
+    def offer(self) -> Resources:
+        """The resources that the machine is known to offer, including those in use."""
+        return Resources(self.slots, self.memory_bytes, len(self.gpus), frozenset(self.tags))

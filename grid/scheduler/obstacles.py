@@ -1,0 +1,254 @@
+"""Explains what keeps a job's queued tasks from starting on the grid's machines.
+
+`waiting.py` says how many tasks wait and what they need. This module adds the reasons that lie with
+the machines: other jobs hold them, they rest, or none has what the tasks need. It works from the
+machines' own accounts (`grid.protocol.occupancy`), and does no I/O.
+
+**The rule.** A resource is called missing only if every running machine has given a whole account,
+and none lists it. The offer of a machine that is silent, or that runs an earlier release, is
+unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from dht.core.identity import PeerId
+from grid.ipc.phrases import series
+from grid.protocol.job import JobId, JobSpec
+from grid.protocol.occupancy import Holder, Occupancy
+from grid.protocol.resources import Resources
+
+NAMED_MAX: Final = 3
+"""A message names at most this many machines, and counts the others."""
+LINES_MAX: Final = 8
+"""The most reasons of one kind, such as jobs that hold slots. The largest holders are listed."""
+NOTHING: Final = Resources()
+
+
+@dataclass(frozen=True)
+class Machines:
+    """The grid's running machines, as the leader of one job sees them."""
+
+    job: JobId
+    spec: JobSpec
+    accounts: Mapping[PeerId, Occupancy | None]
+    """Each machine's account, or None if it has not answered."""
+    may_run: Callable[[PeerId], bool]
+    """A function that returns True if a machine is reachable and accepts this job."""
+    name: Callable[[PeerId], str]
+    spec_of: Callable[[JobId], JobSpec | None]
+    now_s: float
+    """The current Unix time."""
+
+    def suitable(self, needs: Resources) -> list[PeerId]:
+        """Return the machines that can run a task with these needs, now or once they are free."""
+        return [peer for peer in self._having(needs) if self.may_run(peer)]
+
+    def queuing(self) -> list[PeerId]:
+        """Return the machines on which tasks of this job are queued."""
+        return [
+            peer
+            for peer, holder in self._holders(self.accounts)
+            if holder.job == self.job and holder.queued
+        ]
+
+    def names(self, peers: Sequence[PeerId], conjunction: str = "and") -> str:
+        """Return the machines' names as a phrase, such as "a, b, c and 7 more"."""
+        named = sorted(map(self.name, peers[:NAMED_MAX]))
+        return series([*named, *[""] * (len(peers) - NAMED_MAX)], NAMED_MAX, conjunction)
+
+    # ---- no machine is suitable ----
+
+    def why_none(self, needs: Resources) -> list[dict[str, Any]]:
+        """Return the reason why no machine is suitable for these needs, or [] if one is.
+
+        The list is also empty if the tasks need nothing but slots.
+        """
+        parts = _parts(needs)
+        if not parts or self.suitable(needs):
+            return []
+        if having := self._having(needs):
+            has = "has" if len(having) == 1 else "have"
+            text = f"{self.names(having)} {has} {in_words(needs)}, but can't run this job"
+            return [_reason("no-machine", text)]
+        missing = [part for part in parts if not self._having(part)]
+        what = (
+            series(map(in_words, missing), conjunction="or")
+            if missing
+            else f"{in_words(needs)} together"
+        )
+        remedy = ". ".join(dict.fromkeys(map(_remedy, missing or parts)))
+        if unknown := [peer for peer in self.accounts if self._is_unknown(peer, needs)]:
+            text = (
+                f"no machine is known to have {what}, but {self.names(unknown)} may: a machine "
+                f"doesn't tell if it is unreachable or runs an older peergrid. {remedy}"
+            )
+            return [_reason("unknown-offer", text)]
+        return [_reason("no-machine", f"no machine that runs tasks has {what}. {remedy}")]
+
+    def _having(self, needs: Resources) -> list[PeerId]:
+        return [
+            peer
+            for peer, account in self.accounts.items()
+            if account and account.slots and account.offer.covers(needs)
+            # A memory of 0 means no limit, but in a partial account it means that none was told.
+            if account.is_whole or account.memory_bytes or not needs.memory_bytes
+        ]
+
+    def _is_unknown(self, peer: PeerId, needs: Resources) -> bool:
+        if (account := self.accounts[peer]) is None:
+            return True
+        # The releases that give no account don't count GPUs either.
+        return bool(account.slots) and not account.is_whole and needs.gpus <= len(account.gpus)
+
+    # ---- suitable machines are taken ----
+
+    def why_taken(self, peers: Iterable[PeerId]) -> list[dict[str, Any]]:
+        """Return the reasons why these machines start no more of the job's tasks."""
+        resting: dict[str, list[PeerId]] = {}
+        working, untold = [], []
+        for peer in dict.fromkeys(peers):
+            account = self.accounts[peer]
+            assert account is not None, f"peer {peer.hex()[:8]} has given no account"
+            if account.rests_because:
+                resting.setdefault(account.rests_because, []).append(peer)
+            elif account.busy >= account.slots and not account.holders:
+                untold.append(peer)
+            else:
+                working.append(peer)
+        jobs: dict[bytes, dict[PeerId, Holder]] = {}
+        for peer, holder in self._holders(working):
+            jobs.setdefault(holder.job, {})[peer] = holder
+        reasons = [*self._held(jobs), *self._held_back(jobs), *self._outranked(jobs)]
+        if untold:
+            text = (
+                f"all slots are in use on {self.names(untold)}, where peergrid is too old to tell "
+                "by whom"
+            )
+            reasons.append(_reason("busy", text))
+        for why, group in list(resting.items())[:LINES_MAX]:
+            rests = "rests" if len(group) == 1 else "rest"
+            reasons.append(_reason("resting", f"{self.names(group)} {rests}: {why}"))
+        return reasons
+
+    def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:
+        return [
+            (peer, holder)
+            for peer in peers
+            if (account := self.accounts[peer])
+            for holder in account.holders
+        ]
+
+    def _held(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+        """Return a reason for each other job that holds resources, with the largest first."""
+        reasons = []
+        for job, places in jobs.items():
+            held = {peer: each for peer, each in places.items() if each.slots or each.gpus}
+            if job == self.job or not held:
+                continue
+            slots = sum(each.slots for each in held.values())
+            gpus = round(sum((each.gpus for each in held.values()), 0.0), 6)
+            memory_bytes = sum(each.memory_bytes for each in held.values())
+            held_s = max(each.held_s for each in held.values())
+            amounts = [_count(slots, "slot")] * (slots > 0)
+            amounts += map(in_words, _parts(Resources(1, memory_bytes, gpus)))
+            text = (
+                f"{self._title(job)} has held {series(amounts)} on {self.names(list(held))} for "
+                f"{'up to ' * (slots > 1)}{_duration(held_s)}"
+            )
+            holder = {
+                "job": job.hex(),
+                "owner": next(iter(held.values())).owner.hex(),
+                "slots": slots,
+                "gpus": gpus,
+                "memory_bytes": memory_bytes,
+                "since_s": self.now_s - held_s,
+            }
+            reasons.append(_reason("busy", text) | {"holder": holder})
+        reasons.sort(key=lambda each: (-each["holder"]["gpus"], -each["holder"]["slots"]))
+        if (more := len(reasons) - LINES_MAX) > 0:
+            text = f"the rest is held by {_count(more, 'more job')}. See: grid jobs"
+            reasons[LINES_MAX:] = [_reason("busy", text)]
+        return reasons
+
+    def _held_back(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+        reasons = []
+        for job, places in jobs.items():
+            if peers := [peer for peer, each in places.items() if each.awaited_slots]:
+                slots = max(each.awaited_slots for each in places.values())
+                text = (
+                    f"the free slots on {self.names(peers)} are held back for a task of "
+                    f"{self._title(job)}, which needs {slots} at once"
+                )
+                reasons.append(_reason("held-back", text))
+        return reasons[:LINES_MAX]
+
+    def _outranked(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+        reasons = []
+        for job, places in jobs.items():
+            holder = next(iter(places.values()))
+            if holder.owner == self.spec.owner and holder.priority > self.spec.priority:
+                text = (
+                    f"{self._title(job)} goes first, because it has the same owner and priority "
+                    f"{holder.priority}, and this job has priority {self.spec.priority}"
+                )
+                reasons.append(_reason("priority", text))
+        return reasons[:LINES_MAX]
+
+    def _title(self, job: bytes) -> str:
+        """Return a phrase such as "ann's train.py (3f2a9c01)"."""
+        if job == self.job:
+            return "this job"
+        if (spec := self.spec_of(JobId(job))) is None:
+            return f"job {job.hex()[:8]}"
+        owner = spec.owner_name.partition("@")[0] or spec.owner.hex()[:8]
+        return f"{owner}'s {spec.name} ({job.hex()[:8]})"
+
+
+def in_words(needs: Resources) -> str:
+    """Describe needs other than slots, as in "the tag big, 2 GPUs and 512 MiB of memory"."""
+    words = [f"the tag {tag}" for tag in sorted(needs.tags)]
+    if needs.gpus:
+        words.append(_count(needs.gpus, "GPU"))
+    if needs.memory_bytes:
+        words.append(f"{needs.memory_bytes >> 20} MiB of memory")
+    return series(words)
+
+
+def _parts(needs: Resources) -> list[Resources]:
+    """Split needs other than slots into needs of one thing each."""
+    parts = [Resources(tags=frozenset({tag})) for tag in sorted(needs.tags)]
+    parts += [Resources(gpus=needs.gpus), Resources(memory_bytes=needs.memory_bytes)]
+    return [part for part in parts if part != NOTHING]
+
+
+def _remedy(part: Resources) -> str:
+    """Return a sentence that says how to provide the one thing that `part` needs."""
+    if part.gpus:
+        return "On a machine with GPUs, type: grid set --gpus all"
+    if part.memory_bytes:
+        return "Ask for less memory, or on a machine that has more, raise: grid set --memory SIZE"
+    (tag,) = part.tags
+    if tag.startswith("secret:"):
+        return f"On a suitable machine, type: grid secret {tag.removeprefix('secret:')}"
+    if tag.startswith(("peer:", "machine:")):
+        return f"The tag {tag} belongs to one machine: start its peer, without --no-work"
+    return f"On a suitable machine, type: grid set --tag {tag}"
+
+
+def _reason(code: str, text: str) -> dict[str, Any]:
+    return {"code": code, "text": text, "tasks": 0}
+
+
+def _count(amount: float, noun: str) -> str:
+    return f"{amount:g} {noun}{'s' * (amount != 1)}"
+
+
+def _duration(duration_s: float) -> str:
+    """Format a duration, as in "40 s", "12 min" or "3.5 h"."""
+    if duration_s < 120:
+        return f"{duration_s:.0f} s"
+    return f"{duration_s / 60:.0f} min" if duration_s < 7200 else f"{duration_s / 3600:.1f} h"
