@@ -74,6 +74,8 @@ COMMANDS = {
     "mv": Command("cli.commands.fs", "mv", FILES),
     "rm": Command("cli.commands.fs", "rm", FILES),
     "fsck": Command("cli.commands.fs", "fsck", FILES),
+    "pause": Command("cli.commands.pause", "pause", MACHINE),
+    "resume": Command("cli.commands.pause", "resume", MACHINE),
     "trust": Command("cli.commands.trust", "trust", MACHINE),
     "doctor": Command("cli.commands.doctor", "doctor", MACHINE),
 }

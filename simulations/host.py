@@ -32,6 +32,7 @@ from grid.peer.home import Home, JoinOptions
 from grid.peer.machine import Machine
 from grid.peer.members import membership as enrolment
 from grid.peer.peer import Peer
+from grid.platform.activity import Activity
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
 from grid.worker.processes.environment import EnvironmentFailed
@@ -120,6 +121,9 @@ class Host(Machine):
         self.freezer = Freezer()
         self.wall_offset_s = 0.0
         self.slow = 1.0
+        self.options: dict[str, Any] = {}
+        """Further fields of `JoinOptions` for the peer's next life."""
+        self.observed = Activity()
         self.fails_at = ""
         """The step at which jobs fail to start on this machine (see `SimPool.before`), or ""."""
         self.failures = 0
@@ -159,6 +163,9 @@ class Host(Machine):
 
     def entropy(self, count: int) -> bytes:
         return self.rng.randbytes(count)
+
+    async def activity(self, within_s: float) -> Activity:
+        return self.observed
 
     def probe(self) -> Probe:
         return Probe("")  # there are no processes, so no sandbox is missing
@@ -266,6 +273,7 @@ class Host(Machine):
                     slots=self.setting.scenario.slots,
                     name=self.name,
                     discovery=False,
+                    **self.options,
                 )
                 self.peer = Peer(
                     home, home.settle(options, save=False), self._reported, self.network, self

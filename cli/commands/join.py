@@ -27,12 +27,14 @@ from cli.peer_process.join_options import (
     checked_advertised,
     checked_code,
     checked_gpus,
+    checked_hours,
     checked_invite,
     checked_keep,
     checked_name,
     checked_relay_rate,
     checked_shares,
     checked_size_or_zero,
+    checked_until,
 )
 from cli.peer_process.migrating import open_migrated
 from grid.peer.home import JoinOptions, parse_remote, parse_size
@@ -185,6 +187,27 @@ def join(
         bool | None,
         typer.Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
     ] = None,
+    when_idle: Annotated[
+        bool | None,
+        typer.Option(
+            "--when-idle/--no-when-idle",
+            help="Run tasks only while nobody uses this machine and it isn't on battery.",
+        ),
+    ] = None,
+    hours: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FROM-TO",
+            help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
+        ),
+    ] = None,
+    until: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="Hand everything over and leave by then, e.g. 4h, 17:30 or 2030-01-31T17:30.",
+        ),
+    ] = None,
     discovery: Annotated[
         bool | None,
         typer.Option(
@@ -253,6 +276,9 @@ def join(
         shares=checked_shares(share) if share else None,
         name=checked_name(name),
         no_work=no_work,
+        when_idle=when_idle,
+        hours=checked_hours(hours),
+        until_s=checked_until(until, service),
         discovery=discovery,
         allow_network=allow_network,
         trust=tuple(trust or ()),

@@ -38,6 +38,8 @@ records live as long as the job. Frequent collections would therefore free none 
 only stall the peer.
 """
 POLL_INTERVAL_S = 1.0
+DEPART_S = 28.0
+"""The time that a borrowed machine has to leave after SIGTERM. Slurm kills it after 30 s."""
 FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
@@ -96,16 +98,11 @@ class Report:
         import trio
 
         from dht.supervision import contained
-        from grid.ipc.control_client import Client
-
-        def ask() -> Any:
-            with Client.open(home.path) as client:
-                return client.call("status")
 
         while self._live:
             # The request fails while the peer is starting or stopping.
             with contained("the view of the grid"), contextlib.suppress(ControlError):
-                found = await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
+                found = await _ask(home, "status")
                 width, height = size()
                 console.live(
                     [
@@ -186,7 +183,7 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
     gc.freeze()  # Modules are never freed, so collections need not look at them.
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_stop_on_signal, nursery.cancel_scope)
+        nursery.start_soon(_stop_on_signal, nursery.cancel_scope, home, options)
         nursery.start_soon(report.poll, home)
         if options.throwaway:
             nursery.start_soon(_stop_at_end_of_input, nursery.cancel_scope)
@@ -194,9 +191,10 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
         nursery.cancel_scope.cancel()
 
 
-async def _stop_on_signal(scope: trio.CancelScope) -> None:
+async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOptions) -> None:
     """Cancel `scope` on the first signal, so that the peer shuts down cleanly.
 
+    On SIGTERM, a borrowed machine (`--until`) first gets time to hand its work and files over.
     The previous signal handlers are restored after the first signal, so a second signal interrupts
     the shutdown.
     """
@@ -205,9 +203,25 @@ async def _stop_on_signal(scope: trio.CancelScope) -> None:
     import trio
 
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
-        async for _ in signals:
-            scope.cancel()
-            return
+        number = await anext(signals)
+    if number == signal.SIGTERM and options.until_s:
+        with contextlib.suppress(ControlError), trio.move_on_after(DEPART_S):
+            await _ask(home, "depart")
+            await trio.sleep_forever()
+    scope.cancel()
+
+
+async def _ask(home: Home, method: str) -> Any:
+    """Send a request to the peer that runs in this process. Raises ControlError."""
+    import trio
+
+    from grid.ipc.control_client import Client
+
+    def ask() -> Any:
+        with Client.open(home.path) as client:
+            return client.call(method)
+
+    return await trio.to_thread.run_sync(ask, abandon_on_cancel=True)
 
 
 async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:

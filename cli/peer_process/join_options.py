@@ -6,6 +6,7 @@ Each `checked_` function raises an error for the user if the value is invalid.
 from __future__ import annotations
 
 import time
+from datetime import UTC, datetime
 
 from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
@@ -18,6 +19,7 @@ from grid.peer.home import (
     parse_duration,
     parse_size,
 )
+from grid.peer.rest.times import parse_end, parse_hours
 from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
 
 RELAY_BYTES_PER_S_MIN = 64 << 10
@@ -127,6 +129,16 @@ def checked_keep(text: str) -> float:
     return keep_s
 
 
+def checked_hours(text: str | None) -> str | None:
+    return None if text is None else str(parse_hours(text) or "off")
+
+
+def checked_until(text: str | None, service: bool) -> float | None:
+    if text is not None and service:
+        raise UsageError("--until can't be used with --service, which would start the peer again")
+    return None if text is None else parse_end(text, time.time(), "--until")
+
+
 def checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
         raise UsageError("a machine's name must have 1 to 64 printable characters", "")
@@ -150,6 +162,8 @@ def as_arguments(options: JoinOptions) -> list[str]:
         "--memory": options.memory_bytes,
         "--storage": options.storage_bytes,
         "--relay-rate": options.relay_bytes_per_s,
+        "--hours": options.hours,
+        "--until": options.until_s and datetime.fromtimestamp(options.until_s, UTC).isoformat(),
         "--keep": None if options.keep_s is None else f"{options.keep_s:f}s",
     }
     lists = {
@@ -164,6 +178,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
         ("--no-work", "--work"): options.no_work,
         ("--discovery", "--no-discovery"): options.discovery,
         ("--allow-network", "--no-network"): options.allow_network,
+        ("--when-idle", "--no-when-idle"): options.when_idle,
         ("--relay", "--no-relay"): options.relay,
     }
     pairs = [(option, str(value)) for option, value in values.items() if value is not None]

@@ -490,12 +490,12 @@ async def _repair_members(
     raft, config = replica.raft, replica.raft.log.config
     if not (membership.is_settled(raft) and replica.leads()):
         return False
-    started = {
-        peer: placement.started_s(hello.info, float("inf"))
+    ranks = {
+        peer: placement.rank(hello.info, float("inf"))
         for peer, status in statuses.items()
         if not status.leaving and (hello := peers.mesh.hello(peer)) is not None
     }
-    spare = placement.newcomers(started, (PeerId(node.peer) for node in config.members))
+    spare = placement.newcomers(ranks, (PeerId(node.peer) for node in config.members))
     lost = _member_to_remove(replica, statuses, bool(spare))
     if changed := membership.next_config(raft, VOTERS, lost):
         replica.loop.push(fx.Change(changed))

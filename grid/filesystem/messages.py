@@ -106,6 +106,8 @@ class Status(_Value, frozen=True):
     """
     connections: int = 0
     """The number of peers to which this peer is connected."""
+    is_borrowed: bool = False
+    """True if the peer will leave at a set time, which makes it the last choice for a copy."""
 
     @property
     def stores(self) -> bool:

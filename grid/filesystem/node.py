@@ -74,6 +74,7 @@ class FileNode:
         self.overseer = overseer
         self.awake = False
         self.leaving = False
+        self.is_borrowed = False
         self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, overseer)
         self.catalogue = CatalogueClient(peers, self.group)
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
@@ -182,6 +183,7 @@ class FileNode:
             boot_time_s(),
             self._keepers.last,
             len(self.peers.mesh.connected()),
+            self.is_borrowed,
         )
 
     async def _commit(self, peer: PeerId, event: Event) -> Outcome:

@@ -7,7 +7,8 @@ does no I/O.
 
 - Each file's content should have three copies. If fewer than three peers store files, each of them
   should have a copy. A peer with a copy is called a holder.
-- A new copy goes to the peer that has used the smallest share of its quota.
+- A new copy goes to the peer that has used the smallest share of its quota. A borrowed peer, which
+  will leave at a set time, is the last choice.
 - A peer that has only just become unreachable may be restarting. Its copy is not replaced yet,
   unless only one other copy is left.
 - A copy is dropped only if three other reachable peers have the content. To move a copy, the plan
@@ -56,13 +57,16 @@ class Plan:
         return (self._used[peer] + more) / self._statuses[peer].quota_bytes
 
     def targets(self, content: Content, without: Container[PeerId] = ()) -> list[PeerId]:
-        """Return the peers that could take a new copy of `content`, emptiest first.
+        """Return the peers that could take a new copy of `content`, best first.
 
         Peers that already hold a copy are left out, and so are the peers in `without`.
         """
         size = allocated(content.size)
         free = (peer for peer in self._used if peer not in content.holders and peer not in without)
-        return sorted((peer for peer in free if self.fill(peer, size) <= 1), key=self.fill)
+        return sorted((peer for peer in free if self.fill(peer, size) <= 1), key=self._order)
+
+    def _order(self, peer: PeerId) -> tuple[bool, float]:
+        return self._statuses[peer].is_borrowed, self.fill(peer)
 
     def add(self, peer: PeerId, content: Content) -> None:
         """Plan that `peer` fetches a copy of `content`."""
@@ -93,7 +97,7 @@ class Plan:
         if len(kept) == len(content.holders) == COPIES:
             return
         if len(kept) >= COPIES:
-            for peer in sorted(kept, key=self.fill)[COPIES:] if len(kept) > COPIES else ():
+            for peer in sorted(kept, key=self._order)[COPIES:] if len(kept) > COPIES else ():
                 self.drop[peer].append(content.blob)
                 self._used[peer] -= allocated(content.size)
             for peer in content.holders:
@@ -112,13 +116,13 @@ class Plan:
         if len(kept) == COPIES and size and (targets := self.targets(content)):
             source, target = max(kept, key=self.fill), targets[0]
             worth_it = self.fill(source) > min(1, IMBALANCE * self.fill(target, size))
-            if worth_it and self._copy(target, content):
+            if worth_it and not self._statuses[target].is_borrowed and self._copy(target, content):
                 self._used[source] -= size
 
     @property
     def uneven(self) -> bool:
         """True if the peers are filled so unevenly that `balance` may move a copy."""
-        fills = [self.fill(peer) for peer in self._used]
+        fills = [self.fill(peer) for peer in self._used if not self._statuses[peer].is_borrowed]
         return len(fills) > COPIES and max(fills) > min(1, IMBALANCE * min(fills))
 
     def _copy(self, peer: PeerId, content: Content) -> bool:

@@ -9,6 +9,7 @@ also answers the user's commands. Start reading at `peer.py`, which does the bui
 - `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
   runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
 - `takeover/` finds another machine that can continue a job.
+- `rest/` stops the work of a machine that is paused, in use, or about to be taken away.
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `policy/` decides whom this peer trusts and what each member may do here.
 - `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older

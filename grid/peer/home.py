@@ -189,6 +189,12 @@ class JoinOptions:
     """The limit on the traffic that the peer forwards between other members, or 0 for none."""
     allow_network: bool | None = None
     """True if the peer runs jobs that ask for network access."""
+    when_idle: bool | None = None
+    """True if the peer runs tasks only while nobody uses the machine and it isn't on battery."""
+    hours: str | None = None
+    """The local times at which the peer runs tasks, such as "19:00-07:00", or "off"."""
+    until_s: float | None = None
+    """The Unix time by which a borrowed machine must have left the grid."""
     trust: tuple[str, ...] = ()
     """The machines to trust, written as for `grid trust`. They are saved in the trust list."""
     next_invite: bool = False
@@ -219,6 +225,8 @@ SAVED = (
     "keep_s",
     "relay",
     "relay_bytes_per_s",
+    "when_idle",
+    "hours",
 )
 """The options that a home remembers, so that a plain `grid join` starts the same peer again."""
 
@@ -250,6 +258,8 @@ class Home:
         self.out = path / OUT
         self.contacts = path / "contacts"
         self.settings = path / "settings.json"
+        # This file exists from `grid pause` until `grid resume`, and gives the pause's end.
+        self.paused = path / "paused.json"
         self.trusted = path / "trusted.json"
         self.blobs = path / "blobs"
         # This folder holds the data of grid://. It exists once the grid has any files.

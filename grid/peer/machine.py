@@ -15,9 +15,12 @@ import os
 import time
 from typing import Any
 
+import trio
+
 from dht.node import Node
 from grid.peer.control import Control
 from grid.peer.home import Home
+from grid.platform.activity import Activity, observe
 from grid.storage.blobs.disk import Disk, RealDisk
 from grid.worker.processes.pool import WorkerPool
 from grid.worker.processes.watch import Limits, take_limits
@@ -34,6 +37,10 @@ class Machine:
     def entropy(self, count: int) -> bytes:
         """Return `count` random bytes that are suitable for secrets."""
         return os.urandom(count)
+
+    async def activity(self, within_s: float) -> Activity:
+        """Return whether the machine was used within this time, and whether it is on battery."""
+        return await trio.to_thread.run_sync(observe, within_s, abandon_on_cancel=True)
 
     def pool(self, keeps_spares: bool) -> WorkerPool:
         """Return the pool that starts the peer's child processes."""

@@ -12,6 +12,7 @@ import msgspec
 
 from grid.ipc.control_client import ControlError
 from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
+from grid.protocol.codec import Time
 from grid.protocol.transcript import Span
 
 VERSION_HINT: Final = (
@@ -28,6 +29,7 @@ TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("stage", "index"), Count | None),
     "expires_s": _Seconds,
     "timeout_s": _Seconds | None,
+    "until_s": Time | None,
     "by": Leadership,
     "shown": list[Span],
     **dict.fromkeys(("path", "keep"), list[str]),

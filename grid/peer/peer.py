@@ -84,6 +84,7 @@ from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
 from grid.peer.policy.shares import gpus_of, sandbox_of
 from grid.peer.policy.trust import TrustList
+from grid.peer.rest.manners import Manners
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
@@ -413,6 +414,7 @@ class Peer:
             return access.runs(peer, spec) and not quarantine.bars(spec.owner, peer)
 
         # Build the parts that lead jobs, store their logs and answer questions about them.
+        manners = Manners(home, self._profile, machine, mesh, outgoing, overseer)
         readiness = Readiness(services, jobs, overseer, lambda: self._profile.leaving)
         candidates = Candidates(jobs, mesh, may_run, lambda: submissions.connect_widely())
         led = LedJobs(
@@ -429,6 +431,7 @@ class Peer:
             access,
             readiness,
             candidates,
+            manners.scripts.elected,
         )
         answers = JobAnswers(
             jobs, access.check_cancel, lambda spec: access.explain(spec) + self.links.explain()
@@ -494,6 +497,7 @@ class Peer:
             helper.up(peer)
             presence.met(peer, hello.name)
             led.up(peer)
+            manners.neighbours.up(peer)
             quarantine.up(peer)
             self.files.node.group.up()
 
@@ -501,6 +505,7 @@ class Peer:
             access.down(peer)
             members.sync.down(peer)
             helper.down(peer)
+            manners.neighbours.note(peer)
             self.files.node.group.down(peer)
             lost(peer)
 
@@ -521,6 +526,7 @@ class Peer:
         router.check, trust.on_change = access.check, policy_changed
         router.messages = {
             messages.PolicyChanged: access.changed,
+            messages.Resting: manners.heard,
             messages.Announcement: lambda peer, message: gossip.hear(message, peer),
             messages.JobsWanted: lambda peer, message: gossip.wanted(peer),
             messages.Evidence: quarantine.hear,
@@ -579,6 +585,7 @@ class Peer:
         on_files = route_files(self.files, router, home)
         # Everything is connected, so the parts can start.
         await on_jobs.secrets_changed()
+        await manners.start(self.files.leave, self._leave, self.stop.cancel)
         await nursery.start(replicas.run)
         router.ready.set()
         members.start()
@@ -595,6 +602,7 @@ class Peer:
                 ).run
             )
         commands = on_grid.table() | on_jobs.table() | on_files | members.commands
+        commands |= manners.table()
         newcomers = Newcomers(home, membership, self._network, node, mesh)
         overseer.keep(newcomers.run)
         commands["admit"] = newcomers.admit
@@ -614,6 +622,8 @@ class Peer:
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         notes = [port_note(self._options, self._profile.listening[1])]
+        if reason := self.services.slots.rests_because:
+            notes.append(f"This machine runs no tasks at the moment: {reason}")
         if self._options.wait:
             until_s = trio.current_time() + COMPANY_S
             while not node.contacts():

@@ -7,6 +7,7 @@ package, only the sandbox (`grid/worker/sandbox`) makes Linux-specific calls, an
 without them.
 
 - `features.py` detects the facilities, and has the switch that forces every fallback. Start here.
+- `activity.py` finds out whether a person is using the machine, and whether it is on battery.
 - `appends.py` reports files that C code and subprocesses open for appending.
 - `capacity.py` finds the cores and memory that this process may use.
 - `files.py` has operations on files and descriptors.

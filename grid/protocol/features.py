@@ -47,12 +47,16 @@ such a job lists the programs that a machine must have in order to take part.
 DESCRIBE: Final = "describe"
 """The peer answers the message `Describe`. See `grid.peer.members.inventory`."""
 
+REST: Final = "rest"
+"""The peer understands the message `Resting`. See `grid.peer.rest`."""
+
 ABILITIES: Final[dict[str, str]] = {
     COMMANDS: "run shell commands",
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",
     FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
+    REST: "tell which machines are resting or about to leave",
     PATHS: "be reached through a relay, or act as one",
     GPUS: "take part in jobs that ask for a number of GPUs",
     DESCRIBE: "tell its tags, memory and GPUs, or whose tasks it runs",

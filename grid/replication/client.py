@@ -146,21 +146,22 @@ class ReplicaClient:
         for peer in sorted(peers - {self._me, *self._links.connected()}):
             self._links.unkeep(peer)
 
-    def ages(self) -> dict[PeerId, float]:
-        """Return the Unix start time of this peer and of each connected peer."""
-        ages = {self._me: self.started_s}
+    def ages(self) -> dict[PeerId, placement.Rank]:
+        """Return the tenure and Unix start time of this peer and of each connected peer."""
+        # This peer's own rank never decides anything, because it is already in each of its groups.
+        ages = {self._me: (placement.Tenure.STEADY, self.started_s)}
         for peer in self._links.connected():
             hello = self._links.hello(peer)
             if hello is not None:
-                ages[peer] = placement.started_s(hello.info, self._wall())
+                ages[peer] = placement.rank(hello.info, self._wall())
         return ages
 
-    def candidates(self, spec: JobSpec) -> dict[PeerId, float]:
-        """Return the start times of the peers that may hold a replica of the job.
+    def candidates(self, spec: JobSpec) -> dict[PeerId, placement.Rank]:
+        """Return the ranks of the peers that may hold a replica of the job.
 
         Any replica can become the leader, so only peers that may run the job qualify.
         """
-        return {peer: started_s for peer, started_s in self.ages().items() if self.runs(peer, spec)}
+        return {peer: rank for peer, rank in self.ages().items() if self.runs(peer, spec)}
 
     def features_of(self, peer: PeerId) -> tuple[str, ...] | None:
         """Return the features of another peer, or None if it is not connected."""

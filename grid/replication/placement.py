@@ -1,8 +1,9 @@
 """Chooses the peers (machines) that hold the copies of a replicated log.
 
-The peers with the longest uptime are preferred, because past uptime is the best predictor of which
-peers will stay. Ties are broken by peer id, so that all peers with the same information make the
-same choice. For a new job, the submitting peer is always chosen first. Callers pass in only the
+Desks come after ordinary machines, and borrowed machines come last (see `Tenure`). Within each
+class, the peers with the longest uptime are preferred, because past uptime is the best predictor of
+which peers will stay. Ties are broken by peer id, so that all peers with the same information make
+the same choice. For a new job, the submitting peer is always chosen first. Callers pass in only the
 peers that are eligible, and in a small grid all of those are chosen.
 
 Each peer states its own start time in its hello, the first message on a connection. This module
@@ -12,8 +13,9 @@ about it gains only more work and no rights. This module does no I/O.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Mapping
-from typing import Annotated
+from typing import Annotated, TypeAlias
 
 import msgspec
 
@@ -23,16 +25,44 @@ from grid.protocol.codec import CodecError
 from grid.protocol.policy import Policy
 
 
+class Tenure(enum.IntEnum):
+    """The terms on which a machine serves the grid. A higher one makes it a later choice."""
+
+    STEADY = 0
+    DESK = 1
+    """The machine works only while it is idle, or at certain hours."""
+    BORROWED = 2
+    """The machine will leave at a set time."""
+
+
+Rank: TypeAlias = tuple[Tenure, float]
+"""A peer's tenure and its Unix start time. The peer with the lowest rank is chosen first."""
+
+
 class _Info(codec.Struct, frozen=True):
     """The content of a hello's `info` field. New fields must go at the end and have a default."""
 
     started_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     policy: Policy = Policy()
+    is_desk: bool = False
+    is_borrowed: bool = False
 
 
-def hello_info(started_s: float, policy: Policy | None = None) -> bytes:
+def hello_info(
+    started_s: float, policy: Policy | None = None, tenure: Tenure = Tenure.STEADY
+) -> bytes:
     """Return the `info` field for the hello of a peer that started at the Unix time `started_s`."""
-    return codec.encode(_Info(started_s, policy or Policy()))
+    marks = tenure == Tenure.DESK, tenure == Tenure.BORROWED
+    return codec.encode(_Info(started_s, policy or Policy(), *marks))
+
+
+def tenure(info: bytes) -> Tenure:
+    """Return the tenure in a hello's `info` field. A peer that states none is steady."""
+    try:
+        found = codec.decode(info, _Info)
+    except CodecError:
+        return Tenure.STEADY
+    return Tenure.BORROWED if found.is_borrowed else Tenure.DESK if found.is_desk else Tenure.STEADY
 
 
 def policy(info: bytes) -> Policy:
@@ -58,20 +88,25 @@ def started_s(info: bytes, now_s: float) -> float:
     return min(found.started_s or now_s, now_s)
 
 
-def by_age(started: Mapping[PeerId, float]) -> list[PeerId]:
-    """Return the peers in `started`, a map of start times, with the longest uptime first."""
-    return sorted(started, key=lambda peer: (started[peer], peer))
+def rank(info: bytes, now_s: float) -> Rank:
+    """Return the rank of the peer whose hello has this `info` field."""
+    return tenure(info), started_s(info, now_s)
 
 
-def choose(me: PeerId, started: Mapping[PeerId, float], count: int) -> list[PeerId]:
-    """Return up to `count` peers for a job that `me` submits: `me`, then the others by uptime."""
-    others = [peer for peer in by_age(started) if peer != me]
+def by_rank(ranks: Mapping[PeerId, Rank]) -> list[PeerId]:
+    """Return the peers, best first."""
+    return sorted(ranks, key=lambda peer: (ranks[peer], peer))
+
+
+def choose(me: PeerId, ranks: Mapping[PeerId, Rank], count: int) -> list[PeerId]:
+    """Return up to `count` peers for a job that `me` submits: `me`, then the others by rank."""
+    others = [peer for peer in by_rank(ranks) if peer != me]
     return [me, *others[: max(0, count - 1)]]
 
 
 def newcomers(
-    started: Mapping[PeerId, float], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()
+    ranks: Mapping[PeerId, Rank], members: Iterable[PeerId], not_now: Iterable[PeerId] = ()
 ) -> list[PeerId]:
-    """Return the peers that are neither in `members` nor in `not_now`, longest uptime first."""
+    """Return the peers that are neither in `members` nor in `not_now`, best first."""
     out = {*members, *not_now}
-    return [peer for peer in by_age(started) if peer not in out]
+    return [peer for peer in by_rank(ranks) if peer not in out]

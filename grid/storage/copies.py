@@ -404,6 +404,11 @@ class CopyManager:
         self._plan.set_replicas(self._replicas)
         self._wake.unpark_all()
 
+    def set_departing(self, peers: Iterable[PeerId]) -> None:
+        """Record the peers that are about to leave the grid, so that their copies are replaced."""
+        if self._plan.set_departing(peers):
+            self._wake.unpark_all()
+
     # ---- events from other peers ----
 
     def have(

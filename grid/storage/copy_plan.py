@@ -10,7 +10,7 @@ There are two kinds of blob. A *vital* blob, such as the job's code, inputs or o
 be computed again. Every other blob is a *result*. Vital blobs are copied first.
 
 - A copy counts only if the peer was asked to keep the blob, has confirmed that the blob is on its
-  disk, and is still connected.
+  disk, is still connected, and is not about to leave the grid.
 - A missing copy is requested at once. Peers that already have the bytes are asked first, because
   they need no transfer. Next come the job's replicas, which are the peers that store its event log.
   They are preferred because a peer that takes the job over looks for blobs on the replicas. Other
@@ -136,6 +136,8 @@ class _Blob:
     size: int
     vital: bool
     copies: int
+    departing: dict[PeerId, None]
+    """The peers that are about to leave the grid. All blobs share this dictionary."""
     required: dict[PeerId, None] = field(default_factory=dict)
     """The peers that must each keep the blob, even if it has enough copies without them."""
     holders: dict[PeerId, None] = field(default_factory=dict)
@@ -155,7 +157,8 @@ class _Blob:
 
     @property
     def missing(self) -> int:
-        return self.copies - len(self.holders) - len(self.asked)
+        uncounted = sum(peer in self.holders or peer in self.asked for peer in self.departing)
+        return self.copies - len(self.holders) - len(self.asked) + uncounted
 
     @property
     def complete(self) -> bool:
@@ -175,6 +178,7 @@ class CopyPlan:
         self.me = me
         self._peers: dict[PeerId, _Peer] = {}
         self._replicas: tuple[PeerId, ...] = ()
+        self._departing: dict[PeerId, None] = {}
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
@@ -228,6 +232,21 @@ class CopyPlan:
         self._replicas = tuple(replicas)
         self._unblock()
 
+    def set_departing(self, peers: Iterable[PeerId]) -> bool:
+        """Set the peers that are about to leave, and return True if they have changed.
+
+        Their copies stop counting, but other peers can still download from them.
+        """
+        departing = dict.fromkeys(peers)
+        if departing == self._departing:
+            return False
+        self._departing.clear()
+        self._departing.update(departing)
+        for peer in departing:
+            for name in self._known_at.get(peer, ()):
+                self._requeue(name)
+        return True
+
     def others(self, name: bytes) -> Iterator[PeerId]:
         """Return up to `HOLDERS_MAX` connected peers. The order depends on the blob's name, which
         spreads the load.
@@ -254,7 +273,7 @@ class CopyPlan:
         if blob is None:
             if not vital and self._results >= BLOBS_MAX:
                 return False
-            blob = self._blobs[name] = _Blob(size, vital, copies)
+            blob = self._blobs[name] = _Blob(size, vital, copies, self._departing)
             self._results += not vital
         elif vital and not blob.vital:
             blob.vital = True
@@ -445,6 +464,9 @@ class CopyPlan:
             known = self._peers.get(peer)
             if known is None or peer in blob.holders or peer in blob.asked:
                 continue
+            counts = peer not in self._departing
+            if sourced and not (counts or peer in blob.unconfirmed or peer in blob.required):
+                continue
             free_s = max(known.paused_until_s, blob.paused.get(peer, 0.0))
             if free_s > now_s:
                 self._retry_s = min(self._retry_s, free_s)
@@ -462,12 +484,12 @@ class CopyPlan:
                 self._asked[peer, name] = _Asked(now_s + timeout_s, now_s, known.asked_bytes)
                 self._known_at.setdefault(peer, {})[name] = None
                 asks.setdefault(peer, []).append(name)
-                missing -= 1
+                missing -= counts
             else:
                 no_room = True
                 # If this busy peer already has the bytes, waiting for it is cheaper than copying
                 # the blob to another peer.
-                missing -= peer in blob.unconfirmed
+                missing -= counts and peer in blob.unconfirmed
         self._dequeue(name)
         if not blob.complete:
             (self._queues[not blob.vital] if no_room else self._blocked)[name] = None

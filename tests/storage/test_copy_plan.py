@@ -57,6 +57,15 @@ def short(plan: CopyPlan) -> list[bytes]:
     ]
 
 
+def test_the_only_copy_on_a_departing_peer_is_copied_from_there_to_one_that_stays() -> None:
+    plan = table(A, B, C)
+    plan.set_replicas([B, C])
+    plan.add(name(0), 100, 1, unconfirmed=[A])
+    assert obey(plan) == {A: [name(0)]}
+    plan.set_departing([ME, A, B])
+    assert plan.plan(0.0) == [Order(C, ((name(0), 100),), (A,))]
+
+
 # ---- what is worth a copy ----
 
 

@@ -127,6 +127,8 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.note("join with an invite", second.start(invite).ready)
     until(lambda: len(first("status", "--json").json["peers"]) == 2, "two peers see each other")
     tour.step("status", first, "status")
+    tour.step("pause", first, "pause", "1h")
+    tour.step("resume", first, "resume")
     tour.step("trust", first, "trust", second.id)
     # The first release had neither.
     if tour.step("keys export", first, "keys", "export", "recovery.key"):

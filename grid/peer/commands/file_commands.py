@@ -111,6 +111,7 @@ async def open_files(
         overseer,
     )
     await node.start()
+    node.is_borrowed = options.until_s is not None
     return FileService(node, membership, name)
 
 

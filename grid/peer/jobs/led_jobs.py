@@ -14,7 +14,7 @@ the runs of `grid.connect()`.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
@@ -68,6 +68,7 @@ class LedJobs:
     access: Access
     readiness: Readiness
     candidates: Candidates
+    on_elected: Callable[[ReplicatedRun], Awaitable[None]]
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
         """Create a run of the job, but do not start it. This peer leads the job's Raft log in
@@ -77,6 +78,7 @@ class LedJobs:
             replica.job, replica.spec, self.services, self.connect, term, replica, output
         )
         run.readiness, run.candidates = self.readiness, self.candidates
+        run.on_elected = self.on_elected
         wanted = run.spec.options.replicas
         run.copies = self._copies(
             run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted

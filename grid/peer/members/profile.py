@@ -67,6 +67,14 @@ class Profile:
         return self.options.name or ""
 
     @property
+    def tenure(self) -> placement.Tenure:
+        """The terms on which this machine serves the grid."""
+        if self.options.until_s:
+            return placement.Tenure.BORROWED
+        is_desk = self.options.when_idle or self.options.hours not in (None, "off")
+        return placement.Tenure.DESK if is_desk else placement.Tenure.STEADY
+
+    @property
     def address(self) -> str:
         """The best address at which other peers may reach this one, as HOST:PORT."""
         return self.addresses()[0]
@@ -96,7 +104,7 @@ class Profile:
 
     def hello(self) -> HelloInfo:
         """Return the description that is sent to another peer when a connection opens."""
-        info = placement.hello_info(self.started_s, self.trust.policy)
+        info = placement.hello_info(self.started_s, self.trust.policy, self.tenure)
         addresses = self.addresses()
         return HelloInfo(
             addresses[0],

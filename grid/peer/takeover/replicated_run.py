@@ -24,6 +24,7 @@ its favour.
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -88,12 +89,14 @@ def _complaint_key(peer: PeerId) -> str:
 class ReplicatedRun(JobRun):
     """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
 
-    `LedJobs` sets `readiness` and `candidates` after creating the run.
+    `LedJobs` sets `readiness`, `candidates` and `on_elected` after creating the run.
     """
 
     replica: Replica
     readiness: Readiness
     candidates: Candidates
+    on_elected: Callable[[ReplicatedRun], Awaitable[None]]
+    """A function that may pass the job on before it starts here (see `grid.peer.rest.scripts`)."""
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     _own: Prepared | None = None
@@ -108,6 +111,7 @@ class ReplicatedRun(JobRun):
 
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
+        await self.on_elected(self)
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:
@@ -220,7 +224,7 @@ class ReplicatedRun(JobRun):
                 return None
             await search.ask()
             if search.ready_voters:
-                await self._hand_over(search.ready_voters)
+                await self.hand_over(search.ready_voters)
             elif own == READY:
                 # The script has already started once in this epoch. The log and the peers that run
                 # tasks expect only one start per epoch, so we force a new election. The winner
@@ -231,14 +235,14 @@ class ReplicatedRun(JobRun):
                     # Untested voters run an older release, so they can't be asked whether they are
                     # ready. If such a voter becomes the leader and can't start the job, the job
                     # fails. These voters are therefore the last resort.
-                    await self._hand_over(search.untested_voters)
+                    await self.hand_over(search.untested_voters)
                 elif not self._is_startable and (reasons := search.explain(self._own)):
                     return Outcome(FAILED, None, self._failure(search, reasons))
                 else:
                     await search.widen()
             await search.pause()
 
-    async def _hand_over(self, voters: list[PeerId]) -> None:
+    async def hand_over(self, voters: list[PeerId]) -> None:
         """Resign in favour of those `voters` that have the whole log. If there are none, do
         nothing.
 

@@ -41,7 +41,16 @@ def test_in_a_small_grid_everybody_is_chosen() -> None:
 
 
 def test_ties_of_age_go_by_id() -> None:
-    assert placement.by_age(dict.fromkeys(reversed(AGES), 1.0)) == sorted(AGES)
+    assert placement.by_rank(dict.fromkeys(reversed(AGES), 1.0)) == sorted(AGES)
+
+
+def test_desks_and_then_borrowed_machines_come_last_however_old_they_are() -> None:
+    tenures = placement.Tenure.BORROWED, placement.Tenure.DESK, placement.Tenure.STEADY
+    ranks = {
+        peer: placement.rank(placement.hello_info(1.0 + age, tenure=tenure), 100.0)
+        for age, (peer, tenure) in enumerate(zip(AGES, tenures, strict=False))
+    }
+    assert placement.by_rank(ranks) == [C.peer, B.peer, A.peer]
 
 
 def test_newcomers_are_no_members_and_not_shunned() -> None:

@@ -1,0 +1,62 @@
+"""Implements `grid pause` and `grid resume`, which stop and restart this machine's tasks.
+
+A paused machine stays in its grid, and keeps its copies of jobs and files.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import plural
+from cli.options import Debug, Json, open_client
+from grid.peer.rest.times import in_words, parse_end
+
+
+def pause(
+    until: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[TIME]",
+            help="How long to pause or until when, e.g. 2h or 17:30 (default: until grid resume).",
+            show_default=False,
+        ),
+    ] = None,
+    finish: Annotated[
+        bool, typer.Option("--finish", help="Let the running tasks end, but start no others.")
+    ] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Hand this machine's tasks back, and run none for a while.
+
+    The machine stays in the grid, and keeps its copies of jobs and files.
+    """
+    until_s = None if until is None else parse_end(until, time.time(), "the pause's end")
+    found = _call("pause", until_s=until_s, finish=finish)
+    if json:
+        console.record(found)
+        return
+    when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
+    busy = f" Tasks are ending in {plural(found['busy'], 'slot')}." if found["busy"] else ""
+    console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
+
+
+def resume(json: Json = False, debug: Debug = False) -> None:
+    """End a pause, so that this machine runs tasks again."""
+    found = _call("resume")
+    if json:
+        console.record(found)
+    elif found["rests_because"]:
+        console.say(f"This machine is not paused, but it rests: {found['rests_because']}")
+    else:
+        console.say("This machine is not paused any more")
+
+
+def _call(method: str, **params: Any) -> Any:
+    _home, client = open_client()
+    with client:
+        return client.call(method, **params)

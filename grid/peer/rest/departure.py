@@ -1,0 +1,94 @@
+"""Drains a borrowed machine, and makes it leave the grid before it is taken away.
+
+The departure has two steps. With `--until 17:00`:
+
+1. At 16:58 the machine begins to rest, but lets its running tasks finish. Its scripts move to other
+   machines. Its copies of blobs and of files in grid:// stop counting, so that others are made.
+2. At 16:59:30 it ends the remaining tasks, and leaves as `grid leave` does.
+
+Slurm and cloud providers announce an early end with SIGTERM. Both steps then follow at once.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Final, TypeAlias
+
+import trio
+
+from grid.peer.rest.reasons import Reason
+from grid.peer.rest.times import in_words
+
+DRAIN_S: Final = 120.0
+"""The first step begins this long before the end, or after half of a shorter stay. A gigabit
+network moves 10 GB until the second step.
+"""
+LEAVE_S: Final = 30.0
+"""The second step begins this long before the end, or after three quarters of a shorter stay."""
+FILES_S: Final = 10.0
+"""The longest time that the second step spends on files. With the limits of `grid leave`, the step
+then fits into `LEAVE_S`, which is also the time that Slurm allows after SIGTERM.
+"""
+BLOBS_S: Final = 3.0
+"""The time that other machines get after SIGTERM to copy the blobs of running jobs."""
+CHECK_S: Final = 1.0
+"""The interval between readings of the Unix time. Trio's clock stops during a suspend."""
+
+Leave: TypeAlias = Callable[[Callable[[str], Awaitable[None]], bool], Awaitable[None]]
+"""A step of `grid leave`. See `GridCommands.hand_over_files` and `GridCommands.hand_over`."""
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Departure:
+    """The departure of a machine that is borrowed from `since_s` to `until_s`, in Unix time."""
+
+    since_s: float
+    until_s: float
+    wall_s: Callable[[], float]
+    hurry: trio.Event = field(default_factory=trio.Event)
+    """An event that starts the remaining steps at once."""
+
+    @property
+    def drains_s(self) -> float:
+        """The Unix time of the first step."""
+        return self.until_s - min(DRAIN_S, (self.until_s - self.since_s) / 2)
+
+    @property
+    def closes_s(self) -> float:
+        """The Unix time of the second step."""
+        return self.until_s - min(LEAVE_S, (self.until_s - self.since_s) / 4)
+
+    async def run(
+        self,
+        rest: Callable[[Reason], None],
+        has_jobs: Callable[[], bool],
+        leave_files: Leave,
+        leave_jobs: Leave,
+    ) -> None:
+        """Take both steps when they are due, and return when the peer may stop."""
+        await self._until(self.drains_s)
+        if not self.hurry.is_set():
+            rest(Reason(f"it leaves by {in_words(self.until_s, self.wall_s())}", True))
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(leave_files, _note, False)
+                await self._until(self.closes_s)
+                nursery.cancel_scope.cancel()
+        log.warning("this machine leaves the grid, because it was only borrowed")
+        rest(Reason("it is leaving"))
+        with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):
+            copied_s = trio.current_time() + BLOBS_S * (self.hurry.is_set() and has_jobs())
+            await leave_files(_note, False)
+            await trio.sleep_until(copied_s)
+        await leave_jobs(_note, False)
+
+    async def _until(self, wall_s: float) -> None:
+        while not self.hurry.is_set() and (left_s := wall_s - self.wall_s()) > 0:
+            with trio.move_on_after(min(left_s + 0.01, CHECK_S)):
+                await self.hurry.wait()
+
+
+async def _note(text: str) -> None:
+    log.warning("%s", text)

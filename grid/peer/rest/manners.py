@@ -1,0 +1,170 @@
+"""Puts this machine's rest into effect, and answers `grid pause` and `grid resume`.
+
+`Manners.apply` is the only place where a rest takes effect. It is called after each command and
+each message, and every `CHECK_S` while anything depends on the time. A machine that never rests
+polls nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.supervision import Overseer
+from grid.peer.control import Call, Handler
+from grid.peer.rest.departure import Departure, Leave
+from grid.peer.rest.neighbours import Neighbours
+from grid.peer.rest.reasons import Pause, Reason, Reasons
+from grid.peer.rest.scripts import Scripts
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol.messages import Resting
+
+if TYPE_CHECKING:
+    from grid.peer.home import Home
+    from grid.peer.machine import Machine
+    from grid.peer.members.profile import Profile
+    from grid.transport.mesh import Mesh
+    from grid.transport.outgoing import OutgoingQueue
+
+CHECK_S: Final = 1.0
+"""The interval between checks of the time, and of the jobs that should move to another machine."""
+ENDED_S: Final = 2.0
+"""`grid pause` waits at most this long for the workers to exit, before it answers."""
+
+
+class Manners:
+    """The part of a peer that makes it rest, and that reacts when other machines rest."""
+
+    def __init__(
+        self,
+        home: Home,
+        profile: Profile,
+        machine: Machine,
+        mesh: Mesh,
+        outgoing: OutgoingQueue,
+        overseer: Overseer,
+    ) -> None:
+        self.neighbours = Neighbours(profile, mesh, outgoing)
+        self.scripts = Scripts(self.neighbours, overseer)
+        self._reasons = Reasons(home.paused, profile.options, machine)
+        self._slots, self._jobs = profile.slots, profile.jobs
+        self._machine = machine
+        self._overseer = overseer
+        self._reason = Reason()
+        self._changed = trio.lowlevel.ParkingLot()
+        until_s = profile.options.until_s
+        self._departure = Departure(profile.started_s, until_s, machine.wall_s) if until_s else None
+
+    async def start(self, leave_files: Leave, leave_jobs: Leave, stop: Callable[[], None]) -> None:
+        """Start the background work. Call this before the peer takes any task.
+
+        The arguments are the steps of `grid leave`, which a borrowed machine takes by itself.
+        """
+        await self._reasons.look()
+        self.apply()
+        self._overseer.keep(self._watch)
+
+        def rest(reason: Reason) -> None:
+            self._reasons.departure = reason
+            self._update()
+
+        async def depart(departure: Departure) -> None:
+            try:
+                await departure.run(
+                    rest, lambda: bool(self._slots.runners), leave_files, leave_jobs
+                )
+            finally:
+                stop()
+
+        if self._departure is not None:
+            self._overseer.start_soon(depart, self._departure)
+
+    async def _watch(self) -> None:
+        while True:
+            neighbours = self.neighbours
+            is_timed = self._reasons.can_change or self._departure
+            polls = is_timed or self._reason.text or neighbours.departing
+            with trio.move_on_after(CHECK_S if polls else math.inf):
+                await self._changed.park()
+            await self._reasons.look()
+            self.apply()
+
+    def _update(self) -> None:
+        self.apply()
+        self._changed.unpark_all()
+
+    def apply(self) -> None:
+        """Make the slots, the connected peers and the jobs that are led here follow the reasons."""
+        if self._departure is not None:
+            left_s = self._departure.closes_s - self._machine.wall_s()
+            self._slots.closes_s = trio.current_time() + left_s
+        if (reason := self._reasons.current()) != self._reason:
+            self._reason = reason
+            self._slots.rest(*reason)
+            self.neighbours.announce(Resting(bool(reason.text), bool(self._reasons.departure.text)))
+        for run in self._jobs.led.values():
+            if run.copies is not None:
+                run.copies.set_departing(self.neighbours.departing)
+            if reason.text and isinstance(run, ReplicatedRun):
+                self.scripts.offer(run)
+
+    def heard(self, peer: PeerId, message: Resting) -> None:
+        """Handle another machine's report that it rests, or works again."""
+        self.neighbours.note(peer, message)
+        for run in self._jobs.led.values():
+            if message.rests and run.helpers is not None:
+                run.helpers.rests(peer)
+        self._update()
+
+    # ---- commands ----
+
+    def table(self) -> dict[str, Handler]:
+        """Return the handlers, keyed by the method names that clients send."""
+        return {method.__name__: method for method in (self.pause, self.resume, self.depart)}
+
+    async def pause(self, call: Call) -> Any:
+        """Rest until the Unix time "until_s", or until `resume`. With "finish", tasks may end."""
+        self._set_pause(Pause(call.params.get("until_s"), bool(call.params.get("finish"))))
+        freed = trio.lowlevel.ParkingLot()
+
+        def wake() -> None:
+            freed.unpark_all()
+
+        self._slots.on_free.append(wake)
+        try:
+            with trio.move_on_after(ENDED_S):
+                while self._slots.busy and not self._reason.lets_tasks_finish:
+                    await freed.park()
+        finally:
+            self._slots.on_free.remove(wake)
+        return self._describe()
+
+    async def resume(self, call: Call) -> Any:
+        """End the pause. The machine may still have other reasons to rest."""
+        self._set_pause(None)
+        return self._describe()
+
+    async def depart(self, call: Call) -> Any:
+        """Make a borrowed machine leave at once. The peer's own process asks this on SIGTERM."""
+        if self._departure is not None:
+            self._departure.hurry.set()
+        return {}
+
+    def _set_pause(self, pause: Pause | None) -> None:
+        try:
+            self._reasons.set_pause(pause)
+        finally:
+            self._update()
+
+    def _describe(self) -> dict[str, Any]:
+        pause = self._reasons.pause
+        return {
+            "paused": pause is not None,
+            "until_s": pause and pause.until_s,
+            "rests_because": self._reason.text,
+            "busy": self._slots.busy,
+        }

@@ -1,0 +1,87 @@
+"""Tells the connected peers whether this machine rests, and keeps track of which of them rest.
+
+A peer's hello says whether it is a desk or borrowed, which does not change while it runs. The
+message `Resting` follows each change of its state. A peer of an earlier release sends neither, and
+counts as a machine that always works.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+from dht.core.identity import PeerId
+from grid.protocol import features
+from grid.protocol.job import JobSpec, first_leader
+from grid.protocol.messages import Resting
+from grid.replication import placement
+from grid.replication.placement import Tenure
+
+if TYPE_CHECKING:
+    from grid.peer.members.profile import Profile
+    from grid.transport.mesh import Mesh
+    from grid.transport.outgoing import OutgoingQueue
+
+WORKING: Final = Resting(rests=False)
+RESTS, DEPARTS = max(Tenure) + 1, max(Tenure) + 2
+"""The reluctance of a machine that rests, and of one that is about to leave."""
+
+
+@dataclass
+class Neighbours:
+    """The state of this machine and of the connected ones."""
+
+    profile: Profile
+    mesh: Mesh
+    outgoing: OutgoingQueue
+    states: dict[PeerId, Resting] = field(default_factory=dict)
+    """The state of each of these machines that does not work."""
+
+    @property
+    def departing(self) -> list[PeerId]:
+        """The machines that are about to leave, possibly including this one."""
+        return [peer for peer, state in self.states.items() if state.departs]
+
+    def note(self, peer: PeerId, state: Resting = WORKING) -> None:
+        """Record a machine's state. Call this without one to forget a peer."""
+        if state.rests:
+            self.states[peer] = state
+        else:
+            self.states.pop(peer, None)
+
+    def announce(self, state: Resting) -> None:
+        """Record this machine's state, and send it to the connected peers if it has changed."""
+        if state != self.states.get(self.mesh.id, WORKING):
+            self.note(self.mesh.id, state)
+            for peer in self.mesh.connected():
+                self._tell(peer, state)
+
+    def up(self, peer: PeerId) -> None:
+        """Tell a peer that has just connected if this machine rests."""
+        self.note(peer)
+        if state := self.states.get(self.mesh.id):
+            self._tell(peer, state)
+
+    def _tell(self, peer: PeerId, state: Resting) -> None:
+        hello = self.mesh.hello(peer)
+        if hello is not None and features.REST in hello.features:
+            self.outgoing.post(peer, state)
+
+    def reluctance(self, peer: PeerId, spec: JobSpec) -> int:
+        """Return a number that is lower for a machine that is better suited to run a job's script.
+
+        It is 0 for a machine that has no objection. A desk has none to the scripts of its own
+        owner, even while it rests, and no machine has any to a script that it has submitted.
+        """
+        state = self.states.get(peer, WORKING)
+        if peer == self.mesh.id:
+            tenure, owner = self.profile.tenure, bytes(self.profile.membership.owner)
+        elif hello := self.mesh.hello(peer):
+            tenure, owner = placement.tenure(hello.info), hello.chain[-1].owner
+        else:
+            return DEPARTS
+        if state.departs:
+            return DEPARTS
+        if peer == first_leader(spec) or (owner == spec.owner and tenure != Tenure.BORROWED):
+            return 0
+        return RESTS if state.rests else tenure

@@ -1,0 +1,93 @@
+"""Hands a job's script to a machine that is better suited to run it than this one.
+
+Raft elects a job's leader without regard to desks (see `grid.peer.takeover.replicated_run`). A
+reluctant leader therefore passes the job on. It tries right after its election, before the script
+starts, and again for as long as it rests. A desk that is working keeps a script that it has begun,
+because each change of leader restarts the script.
+
+- The leader resigns only in favour of a voter that has shown that it can start the job. Without
+  such a voter it keeps the job, so the job is never left without a leader.
+- The successor must be strictly less reluctant (`Neighbours.reluctance`), so no two machines pass a
+  job back and forth.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.supervision import Nursery
+from grid.peer.rest.neighbours import Neighbours
+from grid.peer.takeover.replicated_run import ReplicatedRun, observed
+from grid.peer.takeover.successors import Search
+from grid.protocol.job import JobId, JobSpec
+
+ELECTED_S: Final = 5.0
+"""The time for which a reluctant machine that was just elected looks for a successor, before it
+starts the script itself. The job stands still meanwhile. The time suffices unless the successor has
+yet to install the job's packages.
+"""
+
+
+@dataclass
+class Scripts:
+    """Finds successors for the jobs that this machine leads."""
+
+    neighbours: Neighbours
+    nursery: Nursery
+    _offered: dict[JobId, None] = field(default_factory=dict, init=False)
+    """The jobs for which `offer` has a search running."""
+
+    async def elected(self, run: ReplicatedRun) -> None:
+        """Try briefly to pass a job on. The run is abandoned, which cancels this, if that works."""
+        if self._has_better_voter(run):
+            with trio.move_on_after(ELECTED_S):
+                await self._pass_on(run)
+
+    def offer(self, run: ReplicatedRun) -> None:
+        """Start to look for a successor, unless a search is running or none could succeed."""
+        # Tasks that run here would end with the leadership, so those that may finish go first.
+        is_busy = run.place is not None and run.place.runner.assigned_tasks
+        if run.job not in self._offered and not is_busy and self._has_better_voter(run):
+            self._offered[run.job] = None
+            self.nursery.start_soon(self._offer, run)
+
+    async def _offer(self, run: ReplicatedRun) -> None:
+        try:
+            await self._pass_on(run, while_resting=True)
+        finally:
+            del self._offered[run.job]
+
+    def _is_better(self, run: ReplicatedRun, peer: PeerId, spec: JobSpec) -> bool:
+        reluctance = self.neighbours.reluctance
+        return (
+            peer in run.replica.voters
+            and reluctance(peer, spec) < reluctance(self.neighbours.mesh.id, spec)
+            and run.candidates.may_run(peer, spec)
+        )
+
+    def _has_better_voter(self, run: ReplicatedRun) -> bool:
+        return any(self._is_better(run, peer, run.spec) for peer in run.replica.voters)
+
+    async def _pass_on(self, run: ReplicatedRun, while_resting: bool = False) -> None:
+        """Ask the better voters to prepare the job, and resign in favour of the best that is ready.
+
+        Return when the run is over, or no better voter can start the job.
+        """
+        neighbours = self.neighbours
+        candidates = replace(run.candidates, may_run=partial(self._is_better, run))
+        search = Search(candidates, run.replica, partial(observed, run.replica))
+        while not (run.abandoned or run.is_ending or run.output.outcome):
+            await search.ask()
+            if search.is_exhausted or (
+                while_resting and not neighbours.profile.slots.rests_because
+            ):
+                return
+            ready = {peer: neighbours.reluctance(peer, run.spec) for peer in search.ready_voters}
+            if ready and not run.is_ending:
+                await run.hand_over([peer for peer in ready if ready[peer] == min(ready.values())])
+            await search.pause()

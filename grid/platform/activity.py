@@ -1,0 +1,129 @@
+"""Finds out whether a person is using this machine, and whether it runs on battery.
+
+No single source covers all kinds of use, so any of these counts:
+
+- A terminal has received input. Reading input updates the device's access time, as `w` shows. This
+  works on every POSIX system, and covers ssh, consoles and terminal windows.
+- logind, the session manager of systemd, reports a desktop that is neither idle nor locked.
+- On macOS, `ioreg` reports recent input from the keyboard or mouse.
+
+The terminals that this process's own descendants open don't count. A source that is missing or
+fails reports nothing. All functions here block.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import re
+import subprocess
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import psutil
+
+from grid.platform.features import HAS_PROC, read_kernel_file
+
+TERMINALS: Final = ("/dev/pts/[0-9]*", "/dev/tty[0-9]*", "/dev/ttys[0-9]*")
+SESSIONS: Final = "/run/systemd/sessions"
+"""The folder in which logind has a file for each session, named by the session's id."""
+SUPPLIES: Final = "/sys/class/power_supply"
+PROGRAM_S: Final = 2.0
+"""The time that a program gets to answer. It normally takes milliseconds."""
+
+
+class Activity(NamedTuple):
+    """The observations that make a machine with `--when-idle` rest."""
+
+    is_in_use: bool = False
+    is_on_battery: bool = False
+
+
+def observe(within_s: float) -> Activity:
+    """Return the machine's state. Input counts as use if it came within the last `within_s`."""
+    terminals = [path for pattern in TERMINALS for path in glob.glob(pattern)]
+    is_in_use = was_typed_at(terminals, within_s) or has_active_desktop(within_s)
+    return Activity(is_in_use, is_on_battery())
+
+
+def was_typed_at(terminals: Iterable[str], within_s: float) -> bool:
+    """Return True if one of these terminals had input lately, and no task of ours has opened it."""
+    recent: dict[str, os.stat_result] = {}
+    for path in terminals:
+        with suppress(OSError):
+            if abs(time.time() - (found := os.stat(path)).st_atime) < within_s:
+                recent[path] = found
+    # Our tasks run as our user. Other users' processes may be hidden, and need not be searched.
+    if any(found.st_uid != os.getuid() for found in recent.values()):
+        return True
+    if not recent:
+        return False
+    devices = {*recent, *(found.st_rdev for found in recent.values())}
+    ours = {child.pid for child in psutil.Process().children(recursive=True)}
+    return any(terminal in devices and pid not in ours for pid, terminal in _terminals().items())
+
+
+def _terminals() -> dict[int, int | str]:
+    """Return each process's controlling terminal, as a device number or a path."""
+    # psutil lists the terminals only once, and would not know those that were opened later.
+    found: dict[int, int | str] = {}
+    if HAS_PROC:
+        for name in filter(str.isdecimal, os.listdir("/proc")):
+            if fields := read_kernel_file(f"/proc/{name}/stat").rpartition(b")")[2].split():
+                found[int(name)] = int(fields[4])
+    else:
+        listing = _output("ps", "-A", "-o", "pid=", "-o", "tty=")
+        for pid, terminal in re.findall(r"^ *(\d+) +(\S+)", listing, re.MULTILINE):
+            found[int(pid)] = f"/dev/{terminal}"
+    return found
+
+
+def has_active_desktop(within_s: float) -> bool:
+    """Return True if a graphical session is in use.
+
+    A Linux desktop decides by itself when it is idle, usually when it blanks the screen.
+    """
+    if not HAS_PROC:
+        idle = re.search(r'"HIDIdleTime" = (\d+)', _output("ioreg", "-r", "-c", "IOHIDSystem"))
+        return idle is not None and int(idle[1]) / 1e9 < within_s
+    names = [os.path.basename(path) for path in glob.glob(f"{SESSIONS}/*")]
+    if not (ids := sorted(filter(str.isalnum, names))):
+        return False
+    in_use = {"Class=user", "Active=yes", "IdleHint=no", "LockedHint=no"}
+    sessions = [
+        set(each.splitlines()) for each in _output("loginctl", "show-session", *ids).split("\n\n")
+    ]
+    return any(in_use <= each and each & {"Type=x11", "Type=wayland"} for each in sessions)
+
+
+def is_on_battery() -> bool:
+    """Return True if the machine itself draws on a battery."""
+    if not HAS_PROC:
+        return "'Battery Power'" in _output("pmset", "-g", "batt")
+    # psutil would mistake a wireless mouse's battery, whose scope is "Device", for the machine's.
+    supplies = [
+        {name: read_kernel_file(f"{path}/{name}").strip() for name in ("scope", "status", "online")}
+        for path in glob.glob(f"{SUPPLIES}/*")
+    ]
+    own = [each for each in supplies if each["scope"] != b"Device"]
+    # A battery may discharge a little while the machine is plugged in.
+    is_plugged_in = any(each["online"] == b"1" and not each["status"] for each in own)
+    return not is_plugged_in and any(each["status"] == b"Discharging" for each in own)
+
+
+def _output(*command: str) -> str:
+    """Return what a program prints, or "" if it is missing or hangs."""
+    try:
+        return subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            timeout=PROGRAM_S,
+            check=False,
+        ).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return ""

@@ -1,0 +1,192 @@
+"""Tests that a machine which rests or departs gives up its tasks and scripts, and harms no job."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+import trio
+
+from grid.peer.rest import departure
+from grid.platform.activity import Activity
+from grid.protocol.job import JobId
+from simulations.doubles import children
+from simulations.doubles.sources import here
+from simulations.scenario import Job
+from tests.simulations import test_takeover
+from tests.simulations.test_takeover import disable, play
+
+
+@pytest.fixture
+def starts(monkeypatch):
+    """Return a list that receives (host, argument, time) whenever a task starts."""
+    found, task = [], children._Worker._task
+
+    async def recorded(worker, function, argument):
+        found.append((here.get().name, argument, trio.current_time()))
+        return await task(worker, function, argument)
+
+    monkeypatch.setattr(children._Worker, "_task", recorded)
+    return found
+
+
+def long_job(monkeypatch, tasks, mean_s):
+    monkeypatch.setattr(test_takeover, "JOB", Job("sums", tasks, mean_s))
+
+
+async def rejoin(story, host, **options):
+    await host.stop()
+    host.options = options
+    host.start(story.nursery)
+    await host.ready.wait()
+    await trio.sleep(3)
+
+
+def slots(host):
+    return host.peer.services.slots
+
+
+def run_on(story, host):
+    return host.peer.jobs.led.get(JobId(bytes.fromhex(story.job.id)))
+
+
+def workers(host):
+    return [worker for runner in slots(host).runners for worker in runner.workers]
+
+
+async def row(asker, host):
+    return next(row for row in (await asker.ask("status", {}))["peers"] if row["name"] == host.name)
+
+
+def test_paused_helper_returns_its_tasks_at_once_and_works_again_after_resume(monkeypatch, starts):
+    long_job(monkeypatch, 12, 4.0)
+
+    async def plot(story, leader, helper):
+        await story.detach()
+        await trio.sleep(1)
+        run = run_on(story, leader)
+        held, queued = run.scheduler.claims.total(helper.identity.id), run.place.runner.queue.total
+        assert held > slots(helper).busy == 2
+        assert (await helper.ask("pause", {}))["busy"] == 0
+        await trio.sleep(0.1)
+        assert run.place.runner.queue.total == queued + held
+        assert workers(helper) == []
+        assert helper.identity.id not in run.helpers._placement.asked
+        assert (await row(leader, helper))["idle_because"] == "rests: paused"
+        starts.clear()
+        await trio.sleep(3)
+        assert helper.name not in {name for name, *_ in starts}
+        await helper.ask("resume", {})
+        await story.finishes(leader)
+        assert helper.name in {name for name, *_ in starts}
+
+    play(plot, 2)
+
+
+def test_finish_lets_running_tasks_end_and_no_task_runs_twice(monkeypatch, starts):
+    long_job(monkeypatch, 8, 2.0)
+
+    async def plot(story, leader, helper):
+        await leader.ask("pause", {})
+        await story.detach()
+        await trio.sleep(0.3)
+        running = len(starts)
+        assert (await helper.ask("pause", {"finish": True}))["busy"] == 2
+        await trio.sleep(12)
+        assert (await story.ask(leader, "show"))["stages"][0]["done"] == len(starts) == running
+        assert workers(helper) == []
+        await leader.ask("resume", {})
+        await story.finishes(leader)
+        assert sorted(argument for _, argument, _ in starts) == list(range(8))
+
+    play(plot, 2)
+
+
+def test_pause_survives_a_restart_and_passes_while_the_machine_is_suspended():
+    async def plot(story, host):
+        await host.ask("pause", {"until_s": host.wall_s() + 3600})
+        await rejoin(story, host)
+        assert slots(host).rests_because.startswith("paused until ")
+        host.wall_offset_s += 3600
+        await trio.sleep(1.1)
+        assert slots(host).rests_because == ""
+
+    play(plot, 1)
+
+
+def test_desk_rests_while_in_use_on_battery_or_outside_its_hours():
+    async def plot(story, other, desk):
+        hour = time.localtime(desk.wall_s() + 60).tm_hour
+        hours = f"{(hour - 1) % 24:02}:00-{(hour + 1) % 24:02}:00"
+        desk.observed = Activity(is_in_use=True)
+        await rejoin(story, desk, when_idle=True, hours=hours)
+        assert slots(desk).rests_because == "someone is using it"
+        assert (await row(other, desk))["slots"]["total"] == 0
+        for observed, offset_s, reason in (
+            (Activity(is_on_battery=True), 0, "on battery"),
+            (Activity(), 0, ""),
+            (Activity(), 2 * 3600, f"outside its hours ({hours})"),
+        ):
+            desk.observed, desk.wall_offset_s = observed, offset_s
+            await trio.sleep(3.1)
+            assert (await desk.ask("resume", {}))["rests_because"] == reason
+
+    play(plot, 2)
+
+
+def test_script_avoids_a_desk_and_leaves_a_resting_machine(monkeypatch):
+    long_job(monkeypatch, 40, 3.0)
+
+    async def plot(story, laptop, desk, server):
+        await rejoin(story, desk, when_idle=True)
+        await story.detach()
+        await laptop.ask("pause", {})
+        await trio.sleep(2)
+        assert run_on(story, laptop), "a machine keeps its own script"
+        run_on(story, laptop).replica.resign([desk.identity.id])
+        await laptop.kill()
+        await trio.sleep(8)
+        assert run_on(story, server)
+        await server.ask("pause", {})
+        await trio.sleep(4)
+        assert run_on(story, desk)
+        await server.ask("resume", {})
+        assert await story.finishes(server) == desk.name
+
+    play(plot, 3)
+
+
+def test_resting_machine_keeps_a_script_that_no_other_can_start():
+    async def plot(story, laptop, desk, broken):
+        disable(broken)
+        await story.detach()
+        await desk.ask("pause", {})
+        await laptop.kill()
+        await trio.sleep(10)
+        epoch = run_on(story, desk).epoch
+        await trio.sleep(15)
+        assert run_on(story, desk).epoch == epoch
+        await desk.ask("resume", {})
+        assert await story.finishes(broken) == desk.name
+
+    play(plot, 3)
+
+
+def test_borrowed_machine_is_no_replica_and_starts_no_task_that_it_would_lose(monkeypatch, starts):
+    long_job(monkeypatch, 40, 4.0)
+    monkeypatch.setattr(departure, "DRAIN_S", 2.1)
+    monkeypatch.setattr(departure, "LEAVE_S", 2.0)
+
+    async def plot(story, laptop, borrowed, younger):
+        await rejoin(story, borrowed, until_s=(until_s := borrowed.wall_s() + 24))
+        await rejoin(story, younger)
+        await story.detach(replicas=2)
+        assert story.keeps(younger)
+        assert not story.keeps(borrowed)
+        closes_s = slots(borrowed).closes_s
+        await trio.sleep(until_s - borrowed.wall_s())
+        assert not borrowed.up
+        assert max(at_s for name, _, at_s in starts if name == borrowed.name) < closes_s - 2
+        await story.finishes(laptop)
+
+    play(plot, 3)
