@@ -59,7 +59,7 @@ ABILITIES: Final[dict[str, str]] = {
     REST: "tell which machines are resting or about to leave",
     PATHS: "be reached through a relay, or act as one",
     GPUS: "take part in jobs that ask for a number of GPUs",
-    DESCRIBE: "tell its tags, memory and GPUs, or whose tasks it runs",
+    DESCRIBE: "describe its resources",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.
