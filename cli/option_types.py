@@ -2,15 +2,16 @@
 
 typer converts every option's value through pydantic, even if the option is absent. Importing and
 setting up pydantic takes longer than the rest of a command's start. `cli.main` therefore patches
-each command to convert simple values directly. These are strings, paths, and integers within the
-option's range. Every other value, including an invalid one, still goes through typer, so error
-messages are unchanged.
+each command to convert simple values directly. These are strings, paths, integers within the
+option's range, and the defaults of flags and choices. Every other value, including an invalid one,
+still goes through typer, so error messages are unchanged.
 """
 
 from __future__ import annotations
 
 import typing
 from collections.abc import Callable
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -56,10 +57,15 @@ def _reader(
     low, high = getattr(info, "min", None), getattr(info, "max", None)
 
     def read(context: Any, value: Any) -> Any:
-        if parameter.callback is not None or not plain:
+        if parameter.callback is not None:
             return usual(context, value)
         if not value and (value is None or many):
             return usual(context, value) if parameter.required else () if many else None
+        # Only a flag or a default gives a value of these types, and it needs no conversion.
+        if isinstance(value, (bool, Enum)):
+            return value
+        if not plain:
+            return usual(context, value)
         words = value if many else [value]
         if not all(_is_simple(word, plain[0] is int, low, high) for word in words):
             return usual(context, value)
@@ -80,7 +86,7 @@ def _parts(kind: Any) -> list[Any]:
 def _is_simple(word: Any, number: bool, low: float | None, high: float | None) -> bool:
     if not isinstance(word, str):
         # Values from the command line are strings, so any other value is the parameter's default.
-        return isinstance(word, (int, Path)) and not isinstance(word, bool)
+        return isinstance(word, (int, Path))
     if not number:
         return True
     return (
