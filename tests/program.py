@@ -26,6 +26,7 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -49,19 +50,24 @@ import.
 REQUEST_BYTES_MAX = 1 << 17
 """The size limit for a command's arguments and environment, which is half a socket's buffer."""
 IN_NAMESPACE = ["ip", "netns", "exec"]
-POLL_S = 0.02
+POLL_S, POLL_S_MAX = 0.02, 0.2
+POLL_SHARE = 0.1
+"""The pause between two looks, as a share of the time waited so far. A look costs the peers that it
+asks several milliseconds, so constant polling would slow down the very work that a test waits for.
+"""
 NUMBER = struct.Struct("i")
 
 
 def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S) -> T:
     """Call `look` until it returns a true value, and return that value. Fail after `within_s`."""
-    deadline = time.monotonic() + within_s
+    began_s = time.monotonic()
     while True:
         found = look()
         if found:
             return found
-        assert time.monotonic() < deadline, f"{what}: not within {within_s:g} s (last: {found!r})"
-        time.sleep(POLL_S)
+        waited_s = time.monotonic() - began_s
+        assert waited_s < within_s, f"{what}: not within {within_s:g} s (last: {found!r})"
+        time.sleep(min(max(POLL_SHARE * waited_s, POLL_S), POLL_S_MAX))
 
 
 class Program:
@@ -221,6 +227,8 @@ def serve(descriptor: int) -> None:
     """Fork a process for each requested command, until the test process closes the socket."""
     for module in [
         *(command.module for command in COMMANDS.values()),
+        "cli.download",
+        "cli.option_types",
         "grid.packing.pack",
         "grid.peer.peer",
     ]:
@@ -268,4 +276,20 @@ def _run(
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = ["-c", *command[len(PROGRAM) :]]
-    sys.exit(main())
+    _exit(main())
+
+
+def _exit(status: int) -> NoReturn:
+    """Exit as Python does, but without freeing the modules.
+
+    Freeing them writes to nearly every page that the fork shares with the template. Copying those
+    pages would take three times as long as a typical command.
+    """
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    except (OSError, ValueError):
+        sys.exit(status)  # Python decides what a broken stream does to the status.
+    os._exit(status)
