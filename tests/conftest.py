@@ -68,11 +68,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark Hypothesis's state machines as long tests.
+    """Mark the `full` tests and Hypothesis's state machines as long tests.
 
-    Each takes seconds, and ordinary tests cover the same behaviour with examples.
+    A state machine takes seconds, and ordinary tests cover the same behaviour with examples.
     """
-    if item.name == "runTest":
+    if item.name == "runTest" or item.get_closest_marker("full"):
         item.add_marker(pytest.mark.long)
 
 
