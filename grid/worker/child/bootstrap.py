@@ -25,6 +25,7 @@ not change.
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder
@@ -196,6 +197,9 @@ def prepare(arguments: list[str]) -> int:
 
 def main() -> None:
     """Run the zygote. In each forked child, continue with that child's main function."""
+    # Imports leave little garbage, so the zygote collects only once, after them. Each child enables
+    # the collector again.
+    gc.disable()
     control = prepare(sys.argv[1:])
     sys.argv[:] = [""]
 
