@@ -236,7 +236,7 @@ def _remedy(part: Resources) -> str:
         return f"On a suitable machine, type: grid secret {tag.removeprefix('secret:')}"
     if tag.startswith(("peer:", "machine:")):
         return f"The tag {tag} belongs to one machine: start its peer, without --no-work"
-    return f"On a suitable machine, type: grid set --tag {tag}"
+    return f"On a suitable machine, type: grid set --add-tag {tag}"
 
 
 def _reason(code: str, text: str) -> dict[str, Any]:

@@ -130,7 +130,7 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
         (
             {"tags": ["big"]},
             "no-tag",
-            "the tag big. On a suitable machine, type: grid set --tag big",
+            "the tag big. On a suitable machine, type: grid set --add-tag big",
         ),
         ({"gpus": 2}, "no-gpu", "2 GPUs. On a machine with GPUs, type: grid set --gpus all"),
         ({"gpus": 1, "tags": ["ssd"]}, "no-gpu", "the tag ssd and 1 GPU together. On a suitable"),
