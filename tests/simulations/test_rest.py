@@ -190,3 +190,14 @@ def test_borrowed_machine_is_no_replica_and_starts_no_task_that_it_would_lose(mo
         await story.finishes(laptop)
 
     play(plot, 3)
+
+
+def test_submitter_is_told_to_stay_on_if_only_a_borrowed_machine_has_a_copy():
+    async def plot(story, laptop, borrowed):
+        await rejoin(story, borrowed, until_s=borrowed.wall_s() + 3600)
+        told = await story.detach()
+        assert not told["can_close"]
+        assert "borrowed" in told["text"]
+        await story.finishes(laptop)
+
+    play(plot, 2)

@@ -23,6 +23,7 @@ from grid.peer.takeover.replicated_run import note_startable, observed
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.job import RUNNING, JobId
 from grid.protocol.messages import Prepared
+from grid.replication.placement import Tenure, tenure
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
@@ -48,7 +49,7 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             await search.ask()
             if search.ready_voters:
                 note_startable(replica)
-                return "", []
+                return _warning_if_all_borrowed(candidates, replica), []
             # Even if no candidate is left, wait until the job has started on this machine. If the
             # start fails, the user then sees the error.
             if search.is_exhausted and held.state == RUNNING:
@@ -64,6 +65,14 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             f"upgrade peergrid on {names}"
         )
     return "leave this machine on: no other machine has shown that it can run the job", reasons
+
+
+def _warning_if_all_borrowed(candidates: Candidates, replica: Replica) -> str:
+    """Return a warning if each other voter will leave the grid at a set time, or else ""."""
+    hellos = [candidates.mesh.hello(peer) for peer in replica.voters if peer != candidates.jobs.me]
+    if any(hello and tenure(hello.info) != Tenure.BORROWED for hello in hellos):
+        return ""
+    return "leave this machine on: the other machines with a copy are borrowed, and will leave"
 
 
 def _observed(candidates: Candidates, replica: Replica, peer: PeerId) -> Prepared | None:
