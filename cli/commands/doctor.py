@@ -155,6 +155,7 @@ def _peer(home: Home) -> Iterator[Check]:
         yield Check("peer", None, error.message, error.hint)
         yield _ports(home)
         yield _sandbox()
+        yield from _gpus(home)
     except ControlError as error:
         yield Check("peer", False, error.message, error.hint)
 
@@ -170,6 +171,13 @@ def _sandbox() -> Check:
         )
         return Check("sandbox", None, text, found.hint)
     return Check("sandbox", True, f"jobs will run in bubblewrap ({found.bwrap})")
+
+
+def _gpus(home: Home) -> list[Check]:
+    from grid.peer.home import JoinOptions
+    from grid.worker.gpu_devices import checks
+
+    return [Check(**found) for found in checks(home.settle(JoinOptions(), save=False).gpus)]
 
 
 def _ports(home: Home) -> Check:

@@ -21,6 +21,7 @@ from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
 from grid.platform import loader
 from grid.platform.host import machine_id
+from grid.worker.gpu_devices import owner_variables
 
 START_S_MAX = 60.0
 """The time to wait for the peer to become ready. A heavily loaded machine needs many seconds."""
@@ -64,13 +65,11 @@ def unit_text(home: Home) -> str:
     because the peer reads the saved options from `home`.
     """
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    # This Python might fail to start without its library path, so the unit sets that environment
-    # variable. `_quoted` doubles each "$", but systemd does not expand "$" in Environment=, so the
-    # doubling is undone.
-    settings = [
-        _quoted(f"{name}={value}").replace("$$", "$")
-        for name, value in loader.variables(loader.library_path()).items()
-    ]
+    # This Python might fail to start without its library path, and the peer must keep to the GPUs
+    # that its owner has selected, so the unit sets those environment variables. `_quoted` doubles
+    # each "$", but systemd does not expand "$" in Environment=, so the doubling is undone.
+    variables = loader.variables(loader.library_path()) | owner_variables()
+    settings = [_quoted(f"{name}={value}").replace("$$", "$") for name, value in variables.items()]
     environment = "".join(f"Environment={setting}\n" for setting in settings)
     return UNIT.format(command=" ".join(map(_quoted, words)), environment=environment)
 

@@ -224,6 +224,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if results will be compared between machines, task by task (`--verify`)."""
     sealed: tuple[str, ...] = ()
     """The names of the secret variables in `env`. Their values must be kept out of pickles."""
+    pinned: dict[str, str] = {}
+    """The environment variables that assign GPUs. They override `env` and a task's caller."""
 
 
 class Function(ToChild, tag=2, frozen=True):

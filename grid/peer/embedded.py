@@ -11,6 +11,8 @@ The driver then writes a JSON description of itself (the `origin`) to this proce
 - The process exits when the socket to the driver closes.
 - The script's header (its `# /// script` comment) can set options for running tasks. Those options
   also apply here. Tags are ignored, because there is only one machine to choose.
+- Tasks that ask for GPUs share those of this machine. A task that asks for more than the machine
+  has gets all of them, even if that is none.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -37,13 +39,17 @@ from grid.ipc import script_header, wire
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform import capacity, resources
+from grid.protocol import features
 from grid.protocol.job import JobId
+from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
 from grid.scheduler.driver import serve_driver, shared_bytes
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.tasks.dispatcher import HelperHooks, allow_feature
 from grid.storage import payload as payloads
 from grid.storage.blobs.store import BlobStore
 from grid.storage.job_blobs import JobData
+from grid.worker import gpu_devices
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.pool import ChildGone, WorkerPool, WorkerStartError
 from grid.worker.processes.process import Child
@@ -60,6 +66,10 @@ task.
 """
 EXIT_HEADER = 2
 """The exit status if the script's header is invalid. The reason is printed to stderr."""
+NO_GPUS = (
+    "no GPU was found here, so the tasks that ask for one run without it; "
+    "if there are GPUs, list them in CUDA_VISIBLE_DEVICES"
+)
 
 
 class EveryTag(frozenset[str]):
@@ -140,10 +150,12 @@ async def _serve(
         task_timeout_s=options.get("task-timeout", 0.0),
         cpus=options.get("cpus", 1),
         memory_bytes=options.get("memory", 0),
+        gpus=options.get("gpus", 0.0),
     )
     scheduler = Scheduler(
         job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"])
     )
+    _offer_gpus_on_demand(scheduler, slots)
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(
@@ -155,6 +167,11 @@ async def _serve(
         with contextlib.suppress(ChildGone):
             driver.post(wire.Broken(str(error)))
         return
+
+    # Tasks that ask for no GPU keep the script's own variables, as its subprocesses would.
+    processes.gpu_variables = lambda leased, _asked: (
+        gpu_devices.variables(slots.gpus, leased, False) if leased else {}
+    )
 
     async def count_slots() -> tuple[int, str]:
         return slots.total, ""
@@ -184,6 +201,28 @@ async def _serve(
         print(f"grid: {broken}", file=sys.stderr)
     runner.closed = True
     await processes.aclose()
+
+
+def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots) -> None:
+    """Offer this machine's GPUs once the script asks for one. Finding them can take seconds."""
+
+    @functools.cache
+    def offer() -> None:
+        slots.gpus.devices = (gpu_devices.available() or ())[:GPUS_MAX]
+        scheduler.gpus_max = len(slots.gpus.devices)
+        if not slots.gpus.devices:
+            print(f"grid: {NO_GPUS}", file=sys.stderr)
+
+    def need(
+        request: wire.Need, post: Callable[[wire.ToChild, payloads.Payload], None], nested: bool
+    ) -> None:
+        if request.feature == features.GPUS:
+            offer()
+        allow_feature(request, post, nested)
+
+    scheduler.hooks = HelperHooks(need=need)
+    if scheduler.defaults.gpus:
+        offer()
 
 
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:

@@ -18,6 +18,8 @@ from grid.platform.features import c_function, libc, optional, read_kernel_file
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _IONBF = 2
+_RLIMIT_LOCKS = 10
+"""A resource limit that Linux stores and passes on to children, but hasn't enforced since 2.4."""
 
 
 def die_with_parent() -> None:
@@ -49,6 +51,27 @@ def children(pid: int) -> list[int]:
     them.
     """
     return [int(word) for word in read_kernel_file(f"/proc/{pid}/task/{pid}/children").split()]
+
+
+def set_mark(mark: int) -> None:
+    """Mark this process and all its future descendants with a positive number, for `mark_of`.
+
+    The mark survives `exec`, a new session and a new environment. On systems other than Linux this
+    does nothing.
+    """
+    if optional(resource, "prlimit"):
+        with suppress(OSError, ValueError):
+            resource.setrlimit(_RLIMIT_LOCKS, (mark, mark))
+
+
+def mark_of(pid: int) -> int | None:
+    """Return the number that a process has from `set_mark`, or None if it has none."""
+    with suppress(OSError):
+        if (prlimit := optional(resource, "prlimit")) and (
+            mark := prlimit(pid, _RLIMIT_LOCKS)[1]
+        ) > 0:
+            return int(mark)
+    return None
 
 
 def inner_pid(pid: int) -> int:

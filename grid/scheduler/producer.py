@@ -182,7 +182,9 @@ class Producer:
     def _begin(self, message: wire.Stage, first: tuple[int, bytes] | None) -> StageState:
         function = self._functions[message.fn]
         parent = (message.parent_stage, message.parent_index) if self._nested else None
-        options = merged(self._scheduler.defaults, message.options, self._nested)
+        options = merged(
+            self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
+        )
         name = message.name or function.name
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
@@ -382,7 +384,9 @@ class Producer:
         self._throttled.discard(index)
 
 
-def merged(defaults: StageOptions, options: wire.Options, nested: bool = False) -> StageOptions:
+def merged(
+    defaults: StageOptions, options: wire.Options, nested: bool = False, gpus_max: int = GPUS_MAX
+) -> StageOptions:
     """Return a stage's options. The job's defaults fill in any option that the stage omits.
 
     The calls that a task makes (`nested`) don't get the job's GPUs by default. The task keeps its
@@ -400,7 +404,7 @@ def merged(defaults: StageOptions, options: wire.Options, nested: bool = False) 
         else max(0, options.memory_bytes),
         tags=tuple(sorted({*defaults.tags, *options.tags})),
         pure=options.pure,
-        gpus=min(gpus, GPUS_MAX) if gpus > 0 else 0.0,
+        gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,
     )
 
 

@@ -15,11 +15,12 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from typing import Final
+from typing import Any, Final
 
 from grid.ipc.control_client import ControlError
 from grid.platform import nvidia
 from grid.protocol.resources import GPUS_MAX
+from grid.worker.sharing.gpus import Gpus
 
 DEVICE: Final = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[0-9A-Za-z/-]{1,80}")
 """Matches a number, the UUID of a GPU or its beginning, or the UUID of a MIG partition."""
@@ -74,6 +75,55 @@ def card_of(device: str) -> nvidia.Card | None:
     # GPUs of one model are equally fast, so CUDA leaves them in the order of their addresses.
     is_nvml_order = _order() == nvidia.BY_BUS or len({card.name for card in cards}) == 1
     return cards[int(device)] if is_nvml_order and int(device) < len(cards) else None
+
+
+def variables(gpus: Gpus, leased: tuple[str, ...], sees_all: bool) -> dict[str, str]:
+    """Return the environment variables that tell a job's process which GPUs it may use.
+
+    A worker with a lease gets the `leased` devices. A process that `sees_all` has asked by a tag,
+    and gets all offered devices without being counted. Any other process gets none. If the machine
+    offers no devices, every process gets the owner's own variables.
+    """
+    if not (leased or gpus.devices):
+        return owner_variables()
+    devices = leased or (gpus.devices if sees_all else ())
+    return {nvidia.VISIBLE: ",".join(devices), nvidia.ORDER: _order()}
+
+
+def owner_variables() -> dict[str, str]:
+    """Return the variables with which the machine's owner has selected GPUs for this process."""
+    return {name: os.environ[name] for name in (nvidia.VISIBLE, nvidia.ORDER) if name in os.environ}
+
+
+def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[dict[str, Any]]:
+    """Return the line of `grid doctor` about the GPUs, or no line if the owner offers none.
+
+    `text` is the saved value of `--gpus`. `offered` are the devices of the peer, if it is running.
+    This function asks the driver again, so it may block for seconds.
+    """
+
+    def line(ok: bool | None, text: str, hint: str = "") -> list[dict[str, Any]]:
+        return [{"name": "gpus", "ok": ok, "text": text, "hint": hint}]
+
+    nvidia.cards.cache_clear()
+    try:
+        devices = parse_gpus(",".join(offered or ()) or text or "none")
+    except ControlError as error:
+        return line(None, error.message, error.hint)
+    if not devices:
+        return []
+    if offered == ():
+        hint = "grid leave; grid join -d"
+        return line(None, "no GPU is offered, because they were missing at the peer's start", hint)
+    if nvidia.cards() is None:
+        return line(
+            None,
+            f"--gpus offers {','.join(devices)}, but NVIDIA's driver doesn't answer, "
+            "so these GPUs may be missing",
+            "nvidia-smi",
+        )
+    named = (f"{each} ({card.name})" if (card := card_of(each)) else each for each in devices)
+    return line(True, f"offers {', '.join(named)}")
 
 
 def _order() -> str:

@@ -74,8 +74,8 @@ class TaskRunner:
         self.scheduler = scheduler
         self.queue = TaskQueue()
         self.store = SegmentStore()
-        self.has_gpu_sandbox = False
-        """True if tasks that ask for a GPU run in a second sandbox, which has its own workers."""
+        self.separates_gpu_tasks = False
+        """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
@@ -343,14 +343,19 @@ class TaskRunner:
         return None
 
     def _is_evicted(self, worker: WorkerHandle) -> bool:
-        """Return True if the worker has a GPU that the machine's owner has stopped offering."""
-        return worker.lease is not None and not self.slots.gpus.offers(worker.lease)
+        """Return True if the worker may see a GPU that the machine's owner has stopped offering.
+
+        A worker without a lease may see all GPUs, so any change of the offer makes it outdated.
+        """
+        if worker.lease is None:
+            return worker.offered != self.slots.gpus.devices
+        return not self.slots.gpus.offers(worker.lease)
 
     def _kind_for(self, needs: Resources) -> WorkerKind:
         if not needs.gpus and not needs.tags:
             return PLAIN
         wants_gpu = bool(needs.gpus) or asks_for_gpu(needs.tags)
-        return WorkerKind(needs.gpus, self.has_gpu_sandbox and wants_gpu)
+        return WorkerKind(needs.gpus, self.separates_gpu_tasks and wants_gpu)
 
     def _cpus_of(self, stage: int) -> int:
         return min(self.store.stages[stage].needs.cpus, self.slots.total)

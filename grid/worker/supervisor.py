@@ -137,9 +137,10 @@ class WorkerSupervisor:
     ) -> None:
         """Start a worker and serve it until it exits. Give up after too many failed starts."""
         child: Child | None = None
+        offered = self._runner.slots.gpus.devices
         try:
             child = await self.processes.start_worker(
-                kind.in_gpu_sandbox, lease.devices if lease else ()
+                kind.has_gpu_access, lease.devices if lease else ()
             )
         except WorkerStartError as error:
             self._start_failures += 1
@@ -152,7 +153,9 @@ class WorkerSupervisor:
             self._start_rerun(rerun, None)
         else:
             self._last_token += 1
-            await self._serve_worker(WorkerHandle(child, self._last_token, kind, lease), rerun)
+            worker = WorkerHandle(child, self._last_token, kind, lease)
+            worker.offered = offered
+            await self._serve_worker(worker, rerun)
         # If this method is cancelled instead, the process may still be running. The lease then
         # stays until the job's workspace has ended all of its processes.
         if lease is not None:

@@ -50,9 +50,9 @@ class WorkerKind(NamedTuple):
 
     gpus: float = 0.0
     """The number of GPUs that are leased to the worker."""
-    in_gpu_sandbox: bool = False
-    """True if the worker runs in the job's GPU sandbox. That sandbox is separate from the job's
-    ordinary one, and has access to the GPUs.
+    has_gpu_access: bool = False
+    """True if the worker has access to GPUs that the job's other processes lack. If the job is
+    sandboxed, the worker runs in a second sandbox, which has the devices.
     """
 
 
@@ -68,6 +68,8 @@ class WorkerHandle:
         self.child = child
         self.kind = kind
         self.lease = lease
+        self.offered: tuple[str, ...] = ()
+        """The GPUs that the machine offered when the worker was started."""
         self.token = token
         """The number that identifies this worker in messages between peers."""
         self.bundles: dict[int, Bundle] = {}
@@ -200,7 +202,7 @@ class WorkerHandle:
             # them. The copy is kept for later bundles from the same segment.
             body = held.body = spool.own(body)
         # The script's shared memory can't be opened from the GPU sandbox, so copy it to a file.
-        if self.kind.in_gpu_sandbox and isinstance(body.file, SharedFile):
+        if self.kind.has_gpu_access and isinstance(body.file, SharedFile):
             body = held.body = spool.own(body)
         if not isinstance(body.file, SharedFile):
             return body.file.path, b"", False

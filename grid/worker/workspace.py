@@ -40,6 +40,7 @@ from grid.storage import trees
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
+from grid.worker import gpu_devices
 from grid.worker.archive import below, unpack
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
@@ -230,12 +231,13 @@ async def open_workspace(
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
-        if sandbox_spec is not None and visible.asks_for_gpu(services.slots.tags):
-            # A `grid.connect` session gives all of its tasks access to the GPUs.
-            is_session = os.path.basename(spec.script) == "session"
-            sandbox_spec = replace(
-                sandbox_spec, gpu=is_session or visible.asks_for_gpu(spec.options.tags)
-            )
+        # A job with a GPU tag has the GPUs in all of its processes, and so has a `grid.connect`
+        # session.
+        all_see_gpus = visible.asks_for_gpu(services.slots.tags) and (
+            os.path.basename(spec.script) == "session" or visible.asks_for_gpu(spec.options.tags)
+        )
+        if sandbox_spec is not None:
+            sandbox_spec = replace(sandbox_spec, gpu=all_see_gpus)
         await _inputs(spec, services, data, folder, leads)
         variables = environment.variables()
         if sandbox_spec is not None:
@@ -292,7 +294,10 @@ async def open_workspace(
             data.serve,
             Party.of(job, spec),
         )
-        runner.has_gpu_sandbox = sandbox_spec is not None and not sandbox_spec.gpu
+        runner.separates_gpu_tasks = not all_see_gpus
+        processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
+            services.slots.gpus, leased, asked or all_see_gpus
+        )
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)

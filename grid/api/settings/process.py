@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import os
 import pickle
 import sys
 import threading
@@ -35,6 +36,7 @@ from grid.api.pickling.pickler import can_send, cloud_dumps
 from grid.api.settings.attributes import ATTRIBUTES, assigned
 from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
 from grid.api.settings.standard import (
+    PINNED,
     PYTHON_SETTINGS,
     SYSTEM_SETTINGS,
     Setting,
@@ -283,6 +285,8 @@ class Process:
         A setting is skipped if the task's caller has sent a value for it. It is also skipped if the
         script had changed it before this process started.
         """
+        # Many modules choose a GPU for their author's machine when they are imported.
+        os.environb.update(PINNED)
         for name, value in self._refresh().values.items():
             if value != self._target[name] and name not in self._sent | self._inherited:
                 self._base[name] = self._target[name] = value

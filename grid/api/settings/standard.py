@@ -118,6 +118,11 @@ added to the worker's own value.
 
 Environment = dict[bytes, bytes]
 
+PINNED: Environment = {}
+"""The variables by which this machine has assigned GPUs to this process. They override a caller's
+values, which refer to another machine or to another process's GPUs.
+"""
+
 
 def started_with() -> Environment:
     """Return this process's initial environment, without the locale and time zone variables."""
@@ -175,7 +180,7 @@ def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environmen
             value.pop(key, None)
         else:
             value[key] = os.fsencode(os.fsdecode(base.get(key, b"")).join(map("".join, pieces)))
-    return value
+    return value | PINNED
 
 
 def _time_zone() -> tuple[tuple[str, str], int]:

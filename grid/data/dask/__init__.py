@@ -24,8 +24,8 @@ def dask(graph: Any, keys: Any, **options: Any) -> Any:
 
     - `num_workers` is the largest number of tasks that may run at a time. By default, Dask's
       `num_workers` setting applies. If that is not set either, the whole grid is used.
-    - `retries`, `task_timeout`, `cpus`, `memory`, `tags` and `pure` apply to every task of the
-      graph. They have the same meaning as in `grid.options`.
+    - `retries`, `task_timeout`, `cpus`, `memory`, `gpus`, `tags` and `pure` apply to every task of
+      the graph. They have the same meaning as in `grid.options`.
 
     If a task raises an exception, the remaining tasks are cancelled and `compute` raises that
     exception.

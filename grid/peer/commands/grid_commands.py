@@ -25,6 +25,7 @@ from grid.peer.policy import refusals
 from grid.peer.policy.shares import shares_in_environment
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL
+from grid.worker import gpu_devices
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -249,10 +250,17 @@ class GridCommands:
             PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]
         ]
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
+        gpus = await trio.to_thread.run_sync(
+            gpu_devices.checks,
+            self.profile.options.gpus,
+            self.profile.slots.gpus.devices,
+            abandon_on_cancel=True,
+        )
         return {
             "checks": [
                 *await self.checkup.run(incompatible),
                 *self.profile.trust.checks(shares),
+                *gpus,
                 refusals.check(self.refused()),
                 *update_checks(outdated),
             ]

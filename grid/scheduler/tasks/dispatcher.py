@@ -34,6 +34,7 @@ from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
+from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
@@ -167,6 +168,8 @@ class Dispatcher:
     ) -> None:
         self.recorder = Recorder()
         self.hooks = HelperHooks()
+        self.gpus_max = GPUS_MAX
+        """The number of GPUs that a task gets if it asks for more. `python job.py` lowers it."""
         self.job = job
         self.me = me
         self.defaults = defaults

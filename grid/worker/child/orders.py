@@ -34,6 +34,8 @@ class Fork(wire.Message, tag=1, frozen=True):
     fds: tuple[str, ...]
     # Zero means no limit.
     memory_bytes_max: int = 0
+    # If this is true, the child's exit is reported only after all its descendants have been killed.
+    holds_gpus: bool = False
 
 
 class Kill(wire.Message, tag=2, frozen=True):

@@ -18,7 +18,7 @@ import types
 from grid.api.folders import folder, outside_writes, unsent_hooks
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
-from grid.api.settings import process
+from grid.api.settings import process, standard
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
 
@@ -30,7 +30,8 @@ def start_child(channel: Channel) -> wire.Setup:
         f"the first message must be a Setup, but is a {type(setup).__name__}"
     )
     os.environ.clear()
-    os.environ.update(setup.env)
+    os.environ.update(setup.env | setup.pinned)
+    standard.PINNED.update({name: os.environb[name] for name in map(os.fsencode, setup.pinned)})
     if setup.base_snapshot and (mask := umask.of_job(setup.env)) is not None:
         os.umask(mask)
         del os.environ[umask.VARIABLE]

@@ -9,6 +9,8 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 - Each child gets its own session and process group, and inherits only the descriptors meant for it.
 - When a child exits, the rest of its process group is killed. On Linux, so is the rest of its
   session, because programs such as timeout(1) start groups of their own.
+- The GPUs of a worker go to another one as soon as its exit is reported. For such a worker, the
+  report therefore waits until all its descendants are dead, even those that have left its session.
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
@@ -90,6 +92,10 @@ class Zygote:
         self._children: dict[int, int] = {}  # pid → child number
         self._ended: set[int] = set()
         """The sessions of exited children in which processes may be left."""
+        self._gpu_holders: set[int] = set()
+        """The pids of the running children that were forked with `holds_gpus`."""
+        self._unreported: dict[int, control.Exited] = {}
+        """The exits of such children, by pid, while their descendants are being killed."""
         self._poll = select.poll()
         self._appends = appends.AppendMonitor(self._poll)
 
@@ -182,6 +188,8 @@ class Zygote:
         if pid > 0:
             self._pids[order.child] = pid
             self._children[pid] = order.child
+            if order.holds_gpus:
+                self._gpu_holders.add(pid)
             self._report(control.Forked(order.child, pid))
         return None
 
@@ -191,9 +199,31 @@ class Zygote:
             if (child := self._children.pop(pid, None)) is not None:
                 del self._pids[child]
                 self._ended.add(pid)
-                self._report(control.Exited(child, status))
+                if pid in self._gpu_holders:
+                    self._gpu_holders.remove(pid)
+                    self._unreported[pid] = control.Exited(child, status)
+                else:
+                    self._report(control.Exited(child, status))
         if self._ended:
             self._kill_sessions()
+        if self._unreported:
+            self._kill_descendants()
+
+    def _kill_descendants(self) -> None:
+        """Kill the orphans of exited GPU workers, and report each exit that has left none.
+
+        This runs again when those orphans are reaped. The zygote has then adopted their children.
+        """
+        finished, self._unreported = self._unreported, {}
+        for pid in processes.children(self.pid):
+            mark = processes.mark_of(pid)
+            if pid not in self._children and mark in finished:
+                self._unreported[mark] = finished[mark]
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
+        for pid, report in finished.items():
+            if pid not in self._unreported:
+                self._report(report)
 
     def _kill_sessions(self) -> None:
         """Kill the adopted orphans in the sessions of exited children.
@@ -230,6 +260,8 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.signal(signal.SIGINT, signal.default_int_handler)
     kept = _arrange_descriptors(fds)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    if order.holds_gpus:
+        processes.set_mark(os.getpid())
     if order.memory_bytes_max:
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
     gc.enable()

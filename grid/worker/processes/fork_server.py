@@ -193,12 +193,13 @@ class ForkServer:
         fds: dict[str, int],
         memory_bytes_max: int,
         on_exit: Callable[[int | None], None],
+        holds_gpus: bool = False,
     ) -> tuple[int, int]:
         """Fork a child, and return (child number, process id). `kill` takes the child number.
 
         The child gets copies of `fds`, which the caller must still close. When the child exits,
-        `on_exit` is called once with its status, or with None if that is unknown. Raises
-        WorkerStartError.
+        `on_exit` is called once with its status, or with None if that is unknown. With
+        `holds_gpus`, all its descendants are killed first. Raises WorkerStartError.
         """
         self._last += 1
         number = self._last
@@ -208,7 +209,7 @@ class ForkServer:
         try:
             orders.send_order(
                 self._socket,
-                orders.Fork(number, role, tuple(fds), memory_bytes_max),
+                orders.Fork(number, role, tuple(fds), memory_bytes_max, holds_gpus),
                 list(fds.values()),
             )
         except OSError as error:

@@ -29,7 +29,7 @@ import trio
 
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
-from grid.platform import resources
+from grid.platform import nvidia, resources
 from grid.storage import trees
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
@@ -235,6 +235,10 @@ class JobProcesses:
         """A callback for when the job is killed for exceeding a limit. No process starts after
         that.
         """
+        self.gpu_variables: Callable[[tuple[str, ...], bool], dict[str, str]] = lambda *_: {}
+        """A callback that returns the variables which assign GPUs to a new process. It takes the
+        process's leased devices, and whether the process is for tasks that have asked for a GPU.
+        """
         self._exceeded = ""
         self._watch = (
             Watch(sandbox_spec.limits, self, sandbox_spec.folder)
@@ -319,14 +323,11 @@ class JobProcesses:
     async def start_worker(self, gpu: bool = False, devices: tuple[str, ...] = ()) -> Child:
         """Fork a worker, and return it once it is ready. Raises WorkerStartError.
 
-        `gpu` selects the job's GPU sandbox, which starts with its first worker. If `devices` are
-        given, the worker's tasks see only those GPUs.
+        `gpu` gives the worker access to GPUs that the job's other processes lack. In a sandboxed
+        job, it selects the GPU sandbox, which starts with its first worker. If `devices` are given,
+        the worker's tasks see only those GPUs, and no process that they start outlives the worker.
         """
-        setup = self._setup
-        if devices:
-            env = setup.env | {"CUDA_VISIBLE_DEVICES": ",".join(devices)}
-            setup = msgspec.structs.replace(setup, env=env)
-        return await self._start("worker", setup, {}, self._memory_bytes_max, gpu)
+        return await self._start("worker", self._setup, {}, self._memory_bytes_max, gpu, devices)
 
     async def start_driver(
         self, setup: wire.Setup, *, stdin: int | None, stdout: int, stderr: int
@@ -365,6 +366,10 @@ class JobProcesses:
                 if gpu and self._sandbox_spec
                 else self._sandbox_spec
             )
+            if sandbox_spec is not None and sandbox_spec.gpu:
+                await trio.to_thread.run_sync(nvidia.create_devices, abandon_on_cancel=True)
+                if self._closing.is_set():
+                    raise WorkerStartError("the job's processes are closed")
             self._servers[gpu] = self._pool.start_server(self.environment, sandbox_spec)
             return await self._confined(self._servers[gpu])
 
@@ -382,14 +387,20 @@ class JobProcesses:
         fds: Mapping[str, int],
         memory_bytes_max: int,
         gpu: bool = False,
+        devices: tuple[str, ...] = (),
     ) -> Child:
-        server = await self._ready_server(gpu)
+        setup = msgspec.structs.replace(setup, pinned=self.gpu_variables(devices, gpu))
+        server = await self._ready_server(gpu and self.sandboxed)
         assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
         async with _open_child(role, fds) as (child, handed, pipes):
             number, pid = await server.fork(
-                role, handed, memory_bytes_max, functools.partial(self._on_exit, child)
+                role,
+                handed,
+                memory_bytes_max,
+                functools.partial(self._on_exit, child),
+                bool(devices),
             )
             # The job was closed during the fork. The new child is killed with its fork server.
             if self._closing.is_set():
