@@ -17,6 +17,7 @@ PROGRAMS = {
     "networks": "benchmarks.networks",
     "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
+    "commands": "benchmarks.commands",
     "data": "benchmarks.data.program",
 }
 

@@ -80,7 +80,12 @@ class Command(NamedTuple):
     @property
     def mentioned(self) -> list[str]:
         """The texts in which the user has named paths. Output files may go to these paths."""
-        return [*self.program.words, *(item for item in self.items or () if item.startswith(".."))]
+        above = (item for item in self.items or () if item.startswith("../"))
+        folders = (
+            item if item.rpartition("/")[0].endswith("..") else os.path.dirname(item)
+            for item in above
+        )
+        return [*self.program.words, *dict.fromkeys(folders)]
 
 
 def command_of(

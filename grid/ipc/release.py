@@ -33,7 +33,10 @@ FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
 RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid join --service)"
 
-SINCE: Final[dict[str, str]] = dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED)
+SINCE: Final[dict[str, str]] = {
+    **dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED),
+    "submit.needs": "0.3.0",
+}
 """Maps a request to the oldest release that understands it as current clients send it.
 
 A key is a method, or "method.parameter". Add an entry for each new parameter that an older peer

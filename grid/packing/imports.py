@@ -255,7 +255,10 @@ def parse(path: Path) -> tuple[str, ast.Module]:
             text = file.read()
         return text, ast.parse(text, str(path))
     except SyntaxError as error:
-        raise PackError(f"{path}:{error.lineno or 1}: syntax error: {error.msg}") from None
+        hint = "if it isn't Python, name its interpreter: grid submit -- PROGRAM FILE"
+        raise PackError(
+            f"{path}:{error.lineno or 1}: syntax error: {error.msg}", hint * (path.suffix != ".py")
+        ) from None
     except (ValueError, RecursionError) as error:  # UnicodeDecodeError, null bytes
         raise PackError(f"{path} is not Python source: {error}") from None
     except OSError as error:

@@ -88,6 +88,8 @@ def pack_command(
     shared = {*archived, *(large if template else ())}
     own = _OwnFiles(shared, notes)
     stdin = merged.pop("stdin", None)
+    if stdin and (size := os.path.getsize(stdin)):
+        notes.append(f"sent with the job: stdin ({size:,} bytes)")
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
     with (staging / "plan").open("w", encoding="ascii") as file:
         print(json.dumps(plan.Settings(bool(template), bool(stdin), retries, timeout_s)), file=file)

@@ -1,0 +1,1 @@
+"""End-to-end tests of jobs that run programs and shell scripts."""

@@ -1,0 +1,159 @@
+"""Runs programs and shell scripts with `grid submit` on one real peer."""
+
+from __future__ import annotations
+
+import copy
+import gzip
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.grids import Peer, runs, until
+
+pytestmark = pytest.mark.real
+
+
+@pytest.fixture
+def peer(one: Peer, tmp_path: Path) -> Peer:
+    """The shared peer, with an empty folder in which its commands run."""
+    own = copy.copy(one)
+    own.folder = tmp_path / "work"
+    own.folder.mkdir()
+    return own
+
+
+def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
+    (peer.folder / "out").mkdir()
+    (peer.folder / "in put").write_text("input\n")
+    lines = 'cat - "$1" > out/copy', 'echo "$2"', "echo a >&2", "echo b > /dev/stderr", "exit 3"
+    peer.script("\r\n".join(lines) + "\r\n", "job.sh")
+    done = peer("submit", "job.sh", "in put", "--json", stdin="piped\n")
+    assert (done.status, done.out) == (3, "--json\n"), done.err
+    assert "\na\nb\njob.sh failed with exit status 3" in done.err
+    assert (peer.folder / "out/copy").read_text() == "piped\ninput\n"
+
+
+def test_compiled_program_is_sent_and_its_binary_output_is_exact(peer: Peer) -> None:
+    shutil.copyfile(shutil.which("cat"), peer.folder / "cat")
+    data = os.urandom(3 << 20)
+    (peer.folder / "data").write_bytes(data)
+    done = peer("submit", "./cat", "data")
+    assert (done.status, done.out.encode(errors="surrogateescape") == data) == (0, True), done.err
+
+
+def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
+    script = 'echo "out $1"; echo "err $1" >&2; case $1 in b*) exit 3;; c) kill 0;; esac'
+    done = peer(
+        "submit", "--each-line", "-", "--", "sh", "-c", script, "_", stdin="a\nb\tb\nc\nd\n"
+    )
+    assert (done.status, done.out) == (1, "out a\nout b\tb\nout c\nout d\n"), done.err
+    assert (
+        "err a\nerr b\tb\nerr c\nerr d\ngrid: 2 of 4 commands failed:\n"
+        "  $'b\\tb': exit status 3\n  c: killed by signal 15 (Terminated)\n"
+    ) in done.err
+    assert peer.show("last")["name"].startswith("""sh -c 'echo "out $1";""")
+
+
+def test_each_attempt_sees_its_inputs_as_submitted(peer: Peer, tmp_path: Path) -> None:
+    for name in ("a.txt", "b.txt", "log"):
+        (peer.folder / name).write_text("old\n")
+    script = f'cat "$1"; echo new >> "$1"; echo "$1" >> "$2"; ! mkdir "{tmp_path}/$1"'
+    done = peer("submit", "--retries", "1", "--each", "*.txt", "sh", "-c", script, "_", "{}", "log")
+    runs(done, "old\n" * 2)
+    assert (peer.folder / "b.txt").read_text() == "old\nnew\n"
+    assert (peer.folder / "log").read_text() == "old\na.txt\nb.txt\n"
+
+
+def test_lost_change_to_a_shared_file_fails_only_its_item(peer: Peer) -> None:
+    (peer.folder / "shared").write_text("x\n")
+    script = 'cat "$2"; sed -i "s/x/$1/" "$2"; touch "$1.out"'
+    done = peer("submit", "--array", "1-2", "sh", "-c", script, "_", "{}", "shared")
+    assert (done.status, done.out) == (1, "x\nx\n"), done.err
+    assert "  2: its change to shared is lost" in done.err
+    assert sorted(os.listdir(peer.folder)) == ["1.out", "2.out", "shared"]
+
+
+def test_removed_input_stays_at_home_and_keeps_its_mode(peer: Peer) -> None:
+    data = peer.folder.parent / "data"
+    (data / "sample").mkdir(parents=True)
+    (data / "sample/private").write_text("text")
+    (data / "sample/private").chmod(0o600)
+    done = peer("submit", "--each", "../data/*", "gzip", "-r")
+    runs(done, "")
+    assert "1 of the input files were removed, but only from the job's copies" in done.err
+    assert (data / "sample/private").read_text() == "text"
+    assert gzip.decompress((data / "sample/private.gz").read_bytes()) == b"text"
+    assert (data / "sample/private.gz").stat().st_mode & 0o777 == 0o600
+
+
+def test_python_script_runs_for_each_item_with_its_modules(peer: Peer) -> None:
+    peer.script("def double(text): return 2 * int(text)", "helper.py")
+    peer.script("import sys, helper; print(helper.double(sys.argv[1]))")
+    runs(peer("submit", "--array", "1-5:2", "job.py"), "2\n6\n10\n")
+
+
+def test_output_is_shown_while_the_command_runs_and_only_once(peer: Peer, tmp_path: Path) -> None:
+    script = f"echo begun >&2; until [ -e {tmp_path}/go ]; do sleep 0.01; done; echo ended >&2"
+    command = peer.begin("submit", "--name", "waiting", "--", "sh", "-c", script)
+    command.lines_until("stderr", "begun")
+    (tmp_path / "go").touch()
+    assert command.finish().err.startswith("ended\nwaiting finished")
+    assert peer("logs", "waiting").err.startswith("begun\nended\n")
+
+
+def test_time_limit_ends_the_command(peer: Peer) -> None:
+    done = peer("submit", "--task-timeout", "0.1s", "--", "sleep", "1000")
+    assert done.status == 124
+    assert "grid: stopped at its time limit of 0.1 s" in done.err
+
+
+def test_no_process_outlives_its_command(peer: Peer, tmp_path: Path) -> None:
+    # Each command leaves a process that holds the lock for which the next command waits.
+    script = f"exec 3>{tmp_path}/lock; flock 3; setsid sleep 1000 >/dev/null 2>&1 &"
+    runs(peer("submit", "--array", "1-2", "sh", "-c", script), "")
+
+
+def test_processes_of_a_killed_task_end_while_the_job_runs_on(peer: Peer, tmp_path: Path) -> None:
+    # timeout(1) leaves the worker's process group. The first attempt kills its own worker, and the
+    # second gets the lock only when the first one's `sleep` has ended.
+    script = f"""cd {tmp_path}; exec 3>lock; flock 3; mkdir first || exit 0
+        timeout 1000 sh -c 'touch begun; sleep 1000' &
+        until [ -e begun ]; do sleep 0.01; done; kill -KILL $PPID"""
+    runs(peer("submit", "--", "sh", "-c", script), "")
+
+
+def test_cancelled_job_ends_its_commands(peer: Peer) -> None:
+    job = peer("submit", "-d", "--", "sh", "-c", "setsid sleep 1000 & wait").out.strip()
+
+    def sleeping() -> list:
+        found = [(pid, Path(f"/proc/{pid.number}/cmdline")) for pid in peer.processes()]
+        return [pid for pid, path in found if pid.lives and path.read_bytes().startswith(b"sleep")]
+
+    (pid,) = until(sleeping, "the command runs")
+    assert peer("cancel", job).status == 0
+    until(lambda: not pid.lives, "the command's child ends")
+
+
+def test_program_that_no_machine_has_fails_the_job(peer: Peer) -> None:
+    done = peer("submit", "--", "no-such-program")
+    assert done.status == 125
+    assert "the program no-such-program is not installed" in done.error
+
+
+def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Peer) -> None:
+    (peer.folder / "a b").touch()
+    before = len(peer("jobs", "--json").out.split('"submitted_s"'))
+    for words, text in (
+        (["--each", "*.txt", "gzip"], "no file matches --each '*.txt'"),
+        (["--array", "9-1", "echo"], "--array '9-1' is not a list"),
+        (["--each-line", "list", "echo"], "--each-line list can't be read"),
+        (["--each-line", "-", "echo"], "--each-line - has no lines"),
+        (["--each", "*", "--array", "1", "echo"], "can't be combined"),
+        (["--each", "*", "sh", "-c", "cat {}"], "the shell would interpret 'a b'"),
+        (["--", "jbo.sh"], "no such script: jbo.sh"),
+    ):
+        done = peer("submit", *words)
+        assert (done.status, done.err.count("\n"), text in done.err) == (2, 1, True), done.err
+    assert len(peer("jobs", "--json").out.split('"submitted_s"')) == before

@@ -1,0 +1,71 @@
+"""Runs commands on several real peers, of which some die or lack the program."""
+
+from __future__ import annotations
+
+import gzip
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.grids import Grid, Peer, runs, until
+
+pytestmark = pytest.mark.real
+
+ODD = (
+    "plain {}", "-dash {}", "two  spaces {}", "it's \"{}\"", "line\nbreak {}", "{{}} {{#}} {}",
+    "$(touch x) `y`; {}", "*?[{}]", "back\\slash {}", "größe 文 {}", "not utf-8 \udcff {}",
+    "sub folder/-{}",
+)  # fmt: skip
+
+
+def all_see_each_other(*peers: Peer) -> None:
+    until(lambda: all(len(peer.status()["peers"]) == len(peers) for peer in peers), "all connect")
+
+
+@pytest.mark.parametrize(
+    "count", [60, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.full])]
+)
+def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, count: int) -> None:
+    leader = grid.found()
+    others = grid.join(leader), grid.join(leader)
+    all_see_each_other(leader, *others)
+    (leader.folder / "sub folder").mkdir()
+    texts = {ODD[n % len(ODD)].format(n) + ".txt": b"%d\n" % n * n for n in range(count)}
+    for name, text in texts.items():
+        (leader.folder / name).write_bytes(text)
+    # The commands of the last two thirds wait for the test.
+    script = f"""[ {{#}} -le {count // 3} ] || until [ -e {tmp_path}/go ]; do sleep 0.01; done
+        gzip "$1" && echo {{#}}"""
+    done = leader("submit", "-d", "--each", "**/*.txt", "--", "sh", "-c", script, "_", "{}")
+    assert done.status == 0, done.err
+    job = done.out.strip()
+    until(lambda: others[0]("logs", job).out, "the first results are in the log")
+
+    leader.kill()
+    (tmp_path / "go").touch()
+    into = tmp_path / "outputs"
+    done = others[0]("result", job, "-o", str(into))
+    runs(done, "".join(f"{number + 1}\n" for number in range(count)))
+    found = {str(path.relative_to(into)): path for path in into.rglob("*") if path.is_file()}
+    assert {name: gzip.decompress(path.read_bytes()) for name, path in found.items()} == {
+        f"{name}.gz": text for name, text in texts.items()
+    }
+
+
+def test_machines_that_lack_the_program_are_skipped(grid: Grid, tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    program = tmp_path / "bin" / "rare"
+    program.write_text(f"#!/bin/sh\nuntil [ -e {tmp_path}/go ]; do sleep 0.01; done; echo $1\n")
+    program.chmod(0o755)
+    lacking = grid.home("lacking").start()
+    grid.wrapper = ["env", f"PATH={program.parent}:{os.environ['PATH']}"]
+    having = grid.home("having").start(lacking.invite)
+    all_see_each_other(lacking, having)
+
+    command = lacking.begin("submit", "--array", "1-4", "rare")
+    job = command.lines_until("stderr", "job ").split()[-1]
+    reason = "lacking can't run the job: the program rare is not installed"
+    until(lambda: reason in " ".join(having("explain", job).out.split()), "explain says so")
+    (tmp_path / "go").touch()
+    runs(command.finish(), "1\n2\n3\n4\n")
