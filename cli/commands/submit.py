@@ -409,8 +409,16 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
     submission = pack_job(job, staging)
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
-        return _detached(job, home, client.stream("submit", submission=submission, detach=True))
+        return _detached(job, home, _request(client, submission, detach=True))
     return _follow(job, home.path, client, submission, home=home)
+
+
+def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
+    """Send the submission to the peer, and return the stream of its answers."""
+    # An old peer would ignore the submission's needs. As a parameter, they make the client refuse
+    # such a peer (see `grid.ipc.release.SINCE`).
+    needs = {"needs": submission["needs"]} if submission["needs"] else {}
+    return client.stream("submit", submission=submission, detach=detach, **needs)
 
 
 def _detached(job: Job, home: Home, stream: Stream) -> int:
@@ -542,9 +550,7 @@ def _follow(
         else Follower(path, client, throwaway=throwaway)
     )
     try:
-        outcome = follower.run(
-            client.stream("submit", submission=submission, detach=False), accepted
-        )
+        outcome = follower.run(_request(client, submission, detach=False), accepted)
         status = status_of_outcome(outcome)
         report_end(follower.client, follower.job, outcome)
         output = job.output or submission["options"].get("output")
