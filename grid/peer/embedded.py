@@ -20,6 +20,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
+import gc
 import json
 import os
 import secrets
@@ -248,6 +249,8 @@ async def _end_on_signal(scope: trio.CancelScope) -> None:
 
 def main() -> None:
     """Read the driver's description from stdin, and serve the socket that `--fd` names."""
+    # The script waits for this process to exit, and collecting its modules would take 0.1 s.
+    gc.freeze()
     parser = argparse.ArgumentParser()
     parser.add_argument("--fd", type=int, required=True)
     arguments = parser.parse_args()

@@ -197,8 +197,8 @@ def prepare(arguments: list[str]) -> int:
 
 def main() -> None:
     """Run the zygote. In each forked child, continue with that child's main function."""
-    # Imports leave little garbage, so the zygote collects only once, after them. Each child enables
-    # the collector again.
+    # Imports leave so little garbage that collecting it would only delay the job. Each child
+    # enables the collector again.
     gc.disable()
     control = prepare(sys.argv[1:])
     sys.argv[:] = [""]

@@ -64,10 +64,8 @@ def serve(control_fd: int) -> Callable[[], int]:
     processes.adopt_orphans()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     preload()
-    gc.collect()
     # Freeze the existing objects. Otherwise a garbage collection in a child would write to them,
     # and the kernel would have to copy their shared memory pages.
-    gc.disable()
     gc.freeze()
     zygote = Zygote(connection)
     try:
