@@ -19,7 +19,7 @@ from matplotlib.figure import Figure
 import grid
 
 FRICTIONS = [0.1, 0.15, 0.2, 0.25, 0.3, 0.35]
-BATCHES, BLOCKS = 4, 100
+BATCHES, BLOCKS = 2, 200
 G, STEP_S, STEEP = 9.81, 0.05, 0.45
 CELL_M = np.array([[92.5], [74.5]])  # three seconds of arc to the south and to the east
 

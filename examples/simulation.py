@@ -24,7 +24,7 @@ def play(seed):
     return ROUNDS_MAX
 
 
-rounds = list(grid.map(play, range(2000)))
+rounds = list(grid.map(play, range(500)))
 print(f"mean {mean(rounds):.1f}, quartiles {quantiles(rounds)}")
 playing = sum(played == ROUNDS_MAX for played in rounds)
 print(f"{playing} of {len(rounds)} still play after {ROUNDS_MAX} rounds")
