@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, until
 from tests.e2e.survival.jobs import Watched, grow, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
-COUNT = 6_000
 DEATHS = 3
-SCRIPT = f"""
+SCRIPT = """
 import os
 import grid
 
@@ -25,31 +25,41 @@ def draw(i):
     return os.urandom(8).hex()
 
 last = ""
-for i in range({COUNT}):
+for i in range({count}):
+    if i % {part} == 0:
+        gate(i // {part})
     last = grid.submit(draw, i).result()
     print(i, last, flush=True)
+gate({count} // {part})
 print("last", last)
 """
 
 
-def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("count", [1_500, pytest.param(6_000, marks=pytest.mark.full)])
+def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
+    tmp_path: Path, count: int
+) -> None:
+    """Each leader dies early in a part of the loop. A gate ends the part, so the job can't end."""
+    part = count // DEATHS
     with Grid(tmp_path) as grid:
         peers = grow(grid, 5)
-        job = submit(peers[0], peers, SCRIPT)
+        job = submit(peers[0], peers, GATE + SCRIPT.format(count=count, part=part))
         shown = ""
         for death in range(DEATHS):
-            wanted = (death + 1) * COUNT // (DEATHS + 2)
+            job.gate.open(death)
+            wanted = death * part + part // 4
             until(lambda wanted=wanted: lines(job) >= wanted or job.over, f"{wanted} lines")  # type: ignore[misc]
             leader = job.leader()
             before = job.stdout()
             assert before.startswith(shown)
             shown = before
             job.kill(leader)
+        job.gate.open()
         done = job.witnesses[0]("result", job.id)
         assert done.status == 0, (done.err, job.logs())
         assert done.out.startswith(shown)
         drawn = [line.split() for line in done.out.splitlines()]
-        assert [word for word, _ in drawn] == [*map(str, range(COUNT)), "last"]
+        assert [word for word, _ in drawn] == [*map(str, range(count)), "last"]
         assert drawn[-1][1] == drawn[-2][1]
         assert "grid: " not in job.output()[1]  # no run of the script differed from the one before
         assert job.shown()["epoch"] > DEATHS
