@@ -25,4 +25,4 @@ def test_871222d_runs_no_commands(tmp_path, tmp_path_factory):
 
         # The package is upgraded, but the old peer still runs.
         old.python = None
-        assert "restart the peer" in old("submit", "--", "true").error
+        assert "Restart the peer" in old("submit", "--", "true").error
