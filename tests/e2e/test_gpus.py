@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from grid.ipc.control_client import Client, ControlError
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import NO_PACKAGES, Command, Grid, Peer, runs
 from tests.program import ROOT, until
@@ -179,6 +180,12 @@ def test_wrong_numbers_of_gpus_are_refused_before_anything_starts(grid: Grid) ->
     assert (done.status, "--gpus '1.5'" in done.error) == (2, True)
     done = peer("submit", "--gpus", "1", peer.script(""), CUDA_VISIBLE_DEVICES="")
     assert (done.status, "finds 0" in done.error) == (2, True)
+
+
+@pytest.mark.parametrize("options", [{"gpus": 1.5}, {"gpus": "x"}, {"priority": 10**7}])
+def test_peer_checks_the_submitted_values(one: Peer, options: dict[str, object]) -> None:
+    with Client.open(one.home) as client, pytest.raises(ControlError, match="gpus or priority"):
+        list(client.stream("submit", submission={"options": options}, detach=True))
 
 
 @pytest.mark.long

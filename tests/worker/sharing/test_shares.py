@@ -217,6 +217,15 @@ async def test_gpu_that_is_no_longer_offered_gets_no_further_task(machine, autoj
     assert job.done >= 4
 
 
+async def test_uncounted_worker_is_replaced_when_the_offered_gpus_change(machine, autojump_clock):
+    machine.slots.total, machine.slots.gpus.devices = 1, ("0", "1")
+    job = machine.job("ann", tags=("gpu",))
+    await trio.sleep(0.5)
+    machine.slots.gpus.devices = ("1",)
+    await trio.sleep(5)
+    assert [len(worker.runs) > 1 for worker in job.workers] == [False, True]
+
+
 async def test_bid_that_gets_no_answer_holds_its_slots_only_briefly(machine, autojump_clock):
     ann = machine.job("ann", 10.0)
     await trio.sleep(1)
