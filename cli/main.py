@@ -51,6 +51,7 @@ COMMANDS = {
     "invite": Command("cli.commands.members", "invite", GRID),
     "admit": Command("cli.commands.admit", "admit", GRID),
     "status": Command("cli.commands.status", "status", GRID),
+    "usage": Command("cli.commands.sharing.usage", "usage", GRID),
     "leave": Command("cli.commands.members", "leave", GRID),
     "revoke": Command("cli.commands.members", "revoke", GRID),
     "keys": Command("cli.commands.keys", "keys", GRID),
@@ -76,6 +77,7 @@ COMMANDS = {
     "fsck": Command("cli.commands.fs", "fsck", FILES),
     "pause": Command("cli.commands.pause", "pause", MACHINE),
     "resume": Command("cli.commands.pause", "resume", MACHINE),
+    "set": Command("cli.commands.sharing.settings", "set_", MACHINE),
     "trust": Command("cli.commands.trust", "trust", MACHINE),
     "doctor": Command("cli.commands.doctor", "doctor", MACHINE),
 }

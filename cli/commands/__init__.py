@@ -6,6 +6,7 @@ to users as help.
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
   `status.py` and `doctor.py`.
   `short_invite.py` is a helper of `members.py`.
+- Sharing machines: `sharing/` (set, usage).
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
   result) and `forget.py`.
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.

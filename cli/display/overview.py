@@ -190,7 +190,9 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
                 *cells,
                 _whole_note(peer, jobs),
             ]
-            for peer, owner, *cells in zip(peers, _owners(peers), *offered.values(), strict=True)
+            for peer, owner, *cells in zip(
+                peers, owner_names(peers), *offered.values(), strict=True
+            )
         ],
     )
 
@@ -264,7 +266,7 @@ def owner_of(row: Mapping[str, Any]) -> str:
     )
 
 
-def _owners(peers: Sequence[Mapping[str, Any]]) -> list[str]:
+def owner_names(peers: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the name of each machine's owner. An id is added if two owners have the same name."""
     owners = [(owner_of(peer), str(peer.get("owner", ""))) for peer in peers]
     counts = Counter(name for name, _ in set(owners))
@@ -414,7 +416,7 @@ def _machine_table(
                 *_link_and_note(peer, note, has_links),
             ]
             for (name, peer, note), owner, *cells in zip(
-                rows, _owners(peers), *offered.values(), strict=True
+                rows, owner_names(peers), *offered.values(), strict=True
             )
         ],
         width,

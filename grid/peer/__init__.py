@@ -11,6 +11,8 @@ also answers the user's commands. Start reading at `peer.py`, which does the bui
 - `takeover/` finds another machine that can continue a job.
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.
 - `members/` joins a grid, and invites, renews and revokes its members.
+- `usage/` counts the work that this machine does for each owner.
+- `offered.py` describes the settings that can change while the peer runs.
 - `policy/` decides whom this peer trusts and what each member may do here.
 - `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older
   release wrote. A job's data in that folder may become unreadable. Such data can still refer to

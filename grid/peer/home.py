@@ -261,6 +261,9 @@ class Home:
         # This file exists from `grid pause` until `grid resume`, and gives the pause's end.
         self.paused = path / "paused.json"
         self.trusted = path / "trusted.json"
+        # These files hold the ledgers of `grid usage`: this machine's own, and those of others.
+        self.usage = path / "usage"
+        self.usage_copies = path / "usage.copies"
         self.blobs = path / "blobs"
         # This folder holds the data of grid://. It exists once the grid has any files.
         self.files = path / "files"

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, NoReturn
 import msgspec
 
 from grid.ipc.control_client import ControlError
+from grid.peer.offered import Change
 from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
 from grid.protocol.codec import Time
 from grid.protocol.transcript import Span
@@ -28,6 +29,8 @@ TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("from_stdout", "from_stderr", "from_print"), Position),
     **dict.fromkeys(("stage", "index"), Count | None),
     "expires_s": _Seconds,
+    "period_s": _Seconds,
+    "change": Change,
     "timeout_s": _Seconds | None,
     "until_s": Time | None,
     "by": Leadership,

@@ -45,6 +45,7 @@ from grid.peer.aside_blobs import AsideBlobs
 from grid.peer.commands.file_commands import KnownMembers, open_files, route_files
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
+from grid.peer.commands.settings import Settings
 from grid.peer.home import Home, JoinOptions
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.gossip import Gossip
@@ -79,6 +80,7 @@ from grid.peer.network.links import Links
 from grid.peer.network.listening import listen, port_note
 from grid.peer.network.relays import Relays
 from grid.peer.network.solitude import Solitude
+from grid.peer.offered import slots_of, worker_bytes_of
 from grid.peer.policy.access import Access
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.policy.refusals import refusals
@@ -88,6 +90,7 @@ from grid.peer.rest.manners import Manners
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
+from grid.peer.usage.accounts import Accounts
 from grid.platform import resources
 from grid.protocol import limits, messages
 from grid.protocol.gossip.job_board import JobBoard
@@ -196,6 +199,7 @@ class Peer:
     _profile: Profile
     _helper: Helper
     _hosted: HostedJobs
+    _accounts: Accounts
     members: Members
     retention: Retention
 
@@ -211,7 +215,7 @@ class Peer:
         )
         quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
         store = BlobStore(home.blobs, quota)
-        total = 0 if options.no_work else (options.slots or 1)
+        total = slots_of(options)
         given = Limits(
             options.name or "",
             options.memory_bytes,
@@ -288,7 +292,7 @@ class Peer:
                     fetcher,
                     slots,
                     overseer,
-                    (options.memory_bytes or 0) // max(1, total),
+                    worker_bytes_of(options),
                     self.inventory.count_slots,
                     self.files.answer,
                     sandbox=sandbox_of(machine.probe(), home, options),
@@ -480,6 +484,7 @@ class Peer:
             self.stop.cancel,
         )
         self.links.name = self.inventory.name = members.name
+        self._accounts = Accounts(home, self._profile, members, node, mesh, machine.wall_s)
         self.files.node.peers.members = KnownMembers(
             membership, members.directory, self.links, node, mesh, machine.wall_s
         )
@@ -546,6 +551,7 @@ class Peer:
             messages.Describe: self.inventory.answer,
             messages.Prepare: readiness.answer,
             **members.requests,
+            **self._accounts.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
         }
         # Build the handlers of the user's commands.
@@ -594,6 +600,7 @@ class Peer:
             overseer.keep(run)
         overseer.keep(self.links.run, presence.tell)
         overseer.keep(self._solitude.run)
+        overseer.keep(self._accounts.run)
         overseer.keep(locations.publish, node, mesh, relays)
         if self._options.discovery and not is_loopback(self._profile.listening[0]):
             overseer.keep(
@@ -605,6 +612,10 @@ class Peer:
         commands |= manners.table()
         newcomers = Newcomers(home, membership, self._network, node, mesh)
         overseer.keep(newcomers.run)
+        settings = Settings(
+            home, self._profile, services, helper, on_jobs.secrets_changed, manners.apply
+        )
+        commands |= {"set": settings.set, "usage": self._accounts.usage}
         commands["admit"] = newcomers.admit
         commands["explain"] = releases.with_updates(commands["explain"])
         await nursery.start(machine.control(home).serve, commands)
@@ -707,6 +718,7 @@ class Peer:
                         await job.remote.settled()
         for job_id in list(self._helper.jobs):
             self._helper.over(job_id)
+        await self._accounts.send()
         if forget:
             forget_grid(self._home)
 

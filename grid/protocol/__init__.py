@@ -10,6 +10,7 @@ three files:
 - `grant_chain.py` proves that a peer received its tasks, directly or indirectly, from a leader.
 - `branches.py` proves who leads a job, and chooses between two histories of one job.
 - `lineage.py` proves that a peer was chosen to store a copy of a job's log.
+- `reports/` defines what machines report about their work.
 - `gossip/` checks and stores the announcements by which peers learn of jobs.
 - `policy.py` decides whether a peer may run a job.
 - `resources.py` describes what tasks need, and `occupancy.py` who holds it on a machine.

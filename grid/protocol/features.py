@@ -50,6 +50,9 @@ DESCRIBE: Final = "describe"
 REST: Final = "rest"
 """The peer understands the message `Resting`. See `grid.peer.rest`."""
 
+USAGE: Final = "usage"
+"""The peer counts the work that it does, and answers `UsageWanted` and `KeepUsage`."""
+
 ABILITIES: Final[dict[str, str]] = {
     COMMANDS: "run shell commands",
     PREPARE: "prepare a job's packages ahead of a takeover",
@@ -60,6 +63,7 @@ ABILITIES: Final[dict[str, str]] = {
     PATHS: "be reached through a relay, or act as one",
     GPUS: "take part in jobs that ask for a number of GPUs",
     DESCRIBE: "describe its resources",
+    USAGE: "count its hours for `grid usage`",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -41,6 +41,7 @@ from grid.protocol.job import SignedSpec
 from grid.protocol.lineage import Lineage
 from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
+from grid.protocol.reports.usage import Ledger
 from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
 from grid.protocol.transcript import SPANS_MAX, Span
@@ -758,6 +759,27 @@ class Discard(Message, tag=75, frozen=True):
     blobs: tuple[bytes, ...]
 
 
+# ---- accounts, which need the feature `USAGE` ----
+
+
+class UsageWanted(Message, tag=110, frozen=True):
+    """A request for each owner's hours since the Unix time `since_s`. The reply is `Usage`."""
+
+    since_s: codec.Time
+
+
+class KeepUsage(Message, tag=111, frozen=True):
+    """A request to keep a copy of the sender's own ledger. The reply is an empty `Usage`."""
+
+    ledger: Ledger
+
+
+class Usage(Message, tag=112, frozen=True):
+    """The sender's own ledger and the copies that it keeps, each with one entry for each owner."""
+
+    ledgers: tuple[Ledger, ...] = ()
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -807,6 +829,9 @@ AnyMessage: TypeAlias = (
     | Files
     | Fetching
     | Chunks
+    | UsageWanted
+    | KeepUsage
+    | Usage
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

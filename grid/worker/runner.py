@@ -131,12 +131,16 @@ class TaskRunner:
     def surrender(self) -> list[TaskRange]:
         """Remove and return the waiting tasks that this machine will not run.
 
-        These are all of them while it rests, and otherwise those that it would not finish.
+        These are all of them while it rests or has no slots. Otherwise they are those that it would
+        not finish, and those that need something that it has stopped offering.
         """
+        offer = self.slots.offer
         works = [
             work
             for work in (*self.queue.ranges(), *self.fetches)
-            if self.slots.rests_because or self._would_outlast(work.stage)
+            if not self.slots.working
+            or self._would_outlast(work.stage)
+            or not offer.covers(self.store.stages[work.stage].needs)
         ]
         for work in works:
             self.queue.remove(*work)

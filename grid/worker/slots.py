@@ -32,6 +32,7 @@ from grid.protocol.resources import Resources
 from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
+from grid.worker.sharing.meter import Meter
 from grid.worker.sharing.turns import Demand, Party, Turns
 
 if TYPE_CHECKING:
@@ -93,6 +94,11 @@ class Slots:
         self._cores = capacity.cpus()
         self.memory_bytes = memory_bytes
         self.gpus = Gpus(gpus)
+        self.meter = Meter()
+        self.was_resized = False
+        """True once the offer has changed, so that it may not cover the tasks that wait here."""
+        self._is_shrinking = False
+        """True from a `resize` until the running tasks fit into the slots again."""
         self.bids: dict[Party, Bid] = {}
         """The bids of the jobs that could get tasks from other machines."""
         self.runners: list[Runner] = []
@@ -173,6 +179,12 @@ class Slots:
         self._lets_tasks_finish = lets_tasks_finish
         self.fill()
 
+    def resize(self, total: int, memory_bytes: int) -> None:
+        """Change the slots and the memory, and start the tasks that fit. No running task ends."""
+        self._is_shrinking |= total < self.total
+        self.total, self.memory_bytes, self.was_resized = total, memory_bytes, True
+        self.fill()
+
     def fill(self) -> None:
         """Start queued tasks until no slot is free or no task can start."""
         self._fill_again = True
@@ -202,6 +214,11 @@ class Slots:
         self._advance(now_s, in_use, waiting)
         free = self.total - sum([each.cpus for each in in_use.values()])
         room = self.memory_bytes - sum([each.memory_bytes for each in in_use.values()])
+        if self._is_shrinking:
+            # Surplus workers would keep their memory until their jobs end.
+            self._is_shrinking = free < 0
+            for each in self.runners:
+                _guarded(each, each.end_workers, False)
         while free > 0 and any(demand in queued for demand in waiting):
             demand = self._next(waiting, queued, free, room)
             if demand is None:
@@ -214,6 +231,7 @@ class Slots:
             elif _guarded(runner := queued[demand], runner.feed, demand):
                 self.runners.remove(runner)
                 self.runners.append(runner)
+                in_use[runner.party] = runner.in_use
             else:
                 waiting.remove(demand)
                 continue
@@ -226,9 +244,14 @@ class Slots:
                     turns.took(party, amount)
             if demand.promised >= demand.tasks:
                 waiting.remove(demand)
+        self.meter.read(now_s, in_use)
         # A worker that always has its next batch queued never frees its slot, so workers may queue
-        # ahead only while no other tasks wait.
-        if len(waiting) == 1 and (runner_ahead := queued.get(waiting[0])):
+        # ahead only while no other tasks wait, and no slot has to be given up.
+        if (
+            len(waiting) == 1
+            and not self._is_shrinking
+            and (runner_ahead := queued.get(waiting[0]))
+        ):
             _guarded(runner_ahead, runner_ahead.feed_ahead, waiting[0].needs)
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:

@@ -70,9 +70,12 @@ start, and the job reports that error.
 """
 
 
-@dataclass(frozen=True)
+@dataclass
 class Services:
-    """The resources and settings of this peer that all of its jobs use."""
+    """The resources and settings of this peer that all of its jobs use.
+
+    `grid set` replaces `worker_bytes_max` and `limits` while jobs run. All else stays the same.
+    """
 
     me: PeerId
     name: str
@@ -268,6 +271,8 @@ async def open_workspace(
             home=str(services.jobs.parent),
             loans_folder=str(loans.folder) if loans else "",
         )
+        # The limits may have changed while the job's packages were being installed.
+        sandbox_spec = sandbox_spec and replace(sandbox_spec, limits=services.limits)
         limit = services.worker_bytes_max or None
         processes = await services.slots.pool.open_job(
             setup=setup,

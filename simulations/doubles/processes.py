@@ -329,6 +329,9 @@ class SimPool:
                     child.kill("closed")
                 self._nursery.cancel_scope.cancel()
 
+    def reconfigure(self, memory_bytes: int, worker_bytes_max: int, keeps_spares: bool) -> None:
+        """Do nothing, because simulated processes use no memory and start without spares."""
+
     async def open_job(
         self,
         *,

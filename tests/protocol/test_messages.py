@@ -41,6 +41,7 @@ from grid.protocol.messages import (
     Holders,
     JobsWanted,
     Keep,
+    KeepUsage,
     Mail,
     Message,
     Needs,
@@ -62,11 +63,14 @@ from grid.protocol.messages import (
     Steal,
     Survey,
     Surveyed,
+    Usage,
+    UsageWanted,
     decode,
     encode,
 )
 from grid.protocol.occupancy import Device, Holder, Occupancy
 from grid.protocol.policy import Policy
+from grid.protocol.reports import usage
 from grid.protocol.signed import Signed
 from tests.doubles.material import announcement, signed_spec
 
@@ -110,6 +114,11 @@ EXAMPLES: list[Message] = [
     Prepare(J, b"key"),
     Prepared("unable", "no room"),
     Describe(),
+    UsageWanted(3600.0),
+    KeepUsage(
+        usage.Ledger(b"m" * 20, "desk", b"o" * 20, 9.0, (usage.Entry(0.0, b"o" * 20, 2.0, 0.5),))
+    ),
+    Usage((usage.Ledger(b"m" * 20, "desk", b"o" * 20, 9.0, (), ((b"o" * 20, "ada@desk"),)),)),
     Described(Occupancy(4, 1, 1 << 30, (Device("0"),), ("big",), (Holder(b"o" * 20, J, slots=1),))),
     Mail(J, b"branch", 1, 2, b"data"),
     Dismissed(J, b"branch", 3),

@@ -58,7 +58,7 @@ REPLIES = {
     "Chunks",
     "RosterPage",
 }
-REPLIES |= {"Prepared", "Described"}
+REPLIES |= {"Prepared", "Described", "Usage"}
 FOR_ALL = {
     "Announcement",
     "JobsWanted",
@@ -72,7 +72,7 @@ FOR_ALL = {
     "RosterDigest",
     "RosterWanted",
 }
-FOR_ALL |= {"Evidence", "Survey"}
+FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

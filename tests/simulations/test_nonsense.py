@@ -27,6 +27,7 @@ from grid.protocol.messages import (
     FindBlob,
     Give,
     Holders,
+    KeepUsage,
     Nothing,
     Prepare,
     Prepared,
@@ -35,6 +36,8 @@ from grid.protocol.messages import (
     Steal,
     Survey,
     Surveyed,
+    Usage,
+    UsageWanted,
     decode,
     encode,
 )
@@ -73,6 +76,8 @@ ANSWERS: dict[type, Any] = {
     Ask: Answer,
     Renew: Renewed,
     Fetching: Chunks,
+    UsageWanted: Usage,
+    KeepUsage: Usage,
 }
 
 

@@ -129,6 +129,8 @@ def _members(tour: Tour, first: Machine, second: Machine) -> None:
     tour.step("status", first, "status")
     tour.step("pause", first, "pause", "1h")
     tour.step("resume", first, "resume")
+    tour.step("usage", first, "usage")
+    tour.step("set", first, "set", "--memory", "8G", "--tag", "big")
     tour.step("trust", first, "trust", second.id)
     # The first release had neither.
     if tour.step("keys export", first, "keys", "export", "recovery.key"):

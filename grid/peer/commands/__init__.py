@@ -3,6 +3,7 @@
 - `job_commands.py` submits, follows, lists and cancels jobs. It uses `follower.py` to stream a
   job's output and progress, and `attached.py` to serve `grid.connect()`.
 - `grid_commands.py` has `grid status`, `trust`, `leave` and `doctor`.
+- `settings.py` has `grid set`.
 - `file_commands.py` starts the shared file system grid:// and passes requests to it.
 
 The commands that invite and revoke members are in `grid.peer.members.commands`.

@@ -68,6 +68,8 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # Any member may need to check a peer's claim to lead a job.
     messages.Survey: Who.MEMBER,
     messages.Renew: Who.MEMBER,
+    messages.UsageWanted: Who.MEMBER,
+    messages.KeepUsage: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
     # Evidence that a peer returned a wrong result is signed, so its sender doesn't matter.

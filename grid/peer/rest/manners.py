@@ -105,7 +105,9 @@ class Manners:
         if (reason := self._reasons.current()) != self._reason:
             self._reason = reason
             self._slots.rest(*reason)
-            self.neighbours.announce(Resting(bool(reason.text), bool(self._reasons.departure.text)))
+        # Leaders still count on a machine that had slots before `grid set --slots 0`.
+        rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
+        self.neighbours.announce(Resting(rests, bool(self._reasons.departure.text)))
         for run in self._jobs.led.values():
             if run.copies is not None:
                 run.copies.set_departing(self.neighbours.departing)

@@ -64,8 +64,7 @@ class WorkerPool:
     """The owner of all jobs' processes on this machine."""
 
     def __init__(self, *, keeps_spares: bool = True) -> None:
-        self.spares = Spares(self.start_server)
-        self._keeps_spares = keeps_spares
+        self.spares = Spares(self.start_server, keeps_spares)
         self._compiled = False
         self._recounted: set[Child] = set()
         self._recounts = trio.CapacityLimiter(4)
@@ -78,8 +77,7 @@ class WorkerPool:
         async with trio.open_nursery() as self._nursery:
             try:
                 self._parts = Overseer(self._nursery)
-                if self._keeps_spares:
-                    self._parts.keep(self.spares.run)
+                self._parts.keep(self.spares.run)
                 self._parts.keep(self._watch_memory)
                 task_status.started()
                 await trio.sleep_forever()
@@ -128,6 +126,12 @@ class WorkerPool:
             self._jobs.discard(job)
             raise
         return job
+
+    def reconfigure(self, memory_bytes: int, worker_bytes_max: int, keeps_spares: bool) -> None:
+        """Follow a change of the machine's settings. See `JobProcesses.allow_memory`."""
+        self.spares.renew(keeps_spares)
+        for job in self._jobs:
+            job.allow_memory(memory_bytes, worker_bytes_max)
 
     def children(self) -> list[Child]:
         """Return the running children of all jobs."""
@@ -313,6 +317,17 @@ class JobProcesses:
         the process that runs the sandbox.
         """
         return [server.pid for server in self._servers.values() if not server.gone.is_set()]
+
+    def allow_memory(self, memory_bytes: int, worker_bytes_max: int) -> None:
+        """Set the memory limit of the job, and the default limit of a worker. Zero means none.
+
+        A lower limit applies only to new workers, because it could kill what is already running.
+        """
+        self._memory_bytes_max = worker_bytes_max
+        if self._watch is not None:
+            self._watch.raise_memory(memory_bytes)
+        for child in self.children:
+            child.raise_default_memory(worker_bytes_max)
 
     async def require(self, programs: tuple[str, ...]) -> None:
         """Raise WorkerStartError unless the job's processes can run each of these programs."""

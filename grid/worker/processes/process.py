@@ -65,6 +65,14 @@ class Child(ChildChannel):
         with contextlib.suppress(ChildGone):
             self.post(LimitMemory(size or default))
 
+    def raise_default_memory(self, size: int) -> None:
+        """Raise the limit for tasks that declare none to `size`, or remove it if `size` is 0."""
+        before = self.memory_bytes_default
+        if before and not 0 < size <= before:
+            self.memory_bytes_default = size
+            if self.memory_bytes_max == before:
+                self.limit_memory(0)
+
     def exceeds(self, size: int) -> bool:
         """Return True if a measured memory use of `size` bytes is over the process's limit."""
         return 0 < self.memory_bytes_max < size - self.shared_bytes

@@ -39,13 +39,16 @@ async def _without_sandbox() -> list[SandboxSpec | None]:
 class Spares:
     """The spare fork servers of this daemon. There are none until `run` is started."""
 
-    def __init__(self, start: Callable[[Environment, SandboxSpec | None], ForkServer]) -> None:
+    def __init__(
+        self, start: Callable[[Environment, SandboxSpec | None], ForkServer], is_wanted: bool
+    ) -> None:
         self.kinds: Callable[[], Awaitable[list[SandboxSpec | None]]] = _without_sandbox
         """A function that returns the kinds of sandbox to keep a spare for. None means no
         sandbox.
         """
         self.job_ended = trio.Event()
         self._start = start
+        self._is_wanted = is_wanted
         self._servers: dict[SandboxSpec | None, ForkServer] = {}
         self._asked = trio.Event()
 
@@ -58,11 +61,17 @@ class Spares:
         self._asked.set()
         return self._servers.pop(sandbox_spec, None)
 
+    def renew(self, is_wanted: bool) -> None:
+        """Replace the spares whose settings are out of date, or keep none from now on."""
+        self._is_wanted = is_wanted
+        self._asked.set()
+        self.job_ended.set()
+
     async def run(self) -> None:
         """Start spares, and replace those that are taken or out of date, until cancelled."""
         while True:
             self._asked = trio.Event()
-            wanted = await self.kinds()
+            wanted = await self.kinds() if self._is_wanted else []
             while outdated := [kind for kind in self._servers if kind not in wanted]:
                 await _discard(self._servers.pop(outdated[0]))
             for kind in wanted:

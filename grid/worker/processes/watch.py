@@ -80,6 +80,8 @@ OVERHEAD_BYTES: Final = 256 << 20
 """The memory that a job gets on top of the configured limit, for its script and for the process
 that forks its workers.
 """
+KERNEL_MARGIN: Final = 17 / 16
+"""The factor by which the kernel's limit on a job's memory exceeds ours."""
 PEER_BYTES: Final = 512 << 20
 """A job is allowed to make the daemon's own memory grow by this much, plus half of the job's memory
 limit.
@@ -175,14 +177,11 @@ class Watch:
         self._disk_max = limits.scratch_bytes or max(
             WRITTEN_BYTES_MAX, int(DISK_SHARE * self._free[0])
         )
-        given = limits.memory_bytes
-        self._memory_max = (
-            given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
-        )
+        self._memory_max = _job_bytes(limits.memory_bytes)
         self._threads_max = limits.threads_max
         # The kernel's limits are set a little higher than ours. The watch then usually notices an
         # excess first, and can tell the user which limit was exceeded.
-        higher = self._memory_max * 17 // 16, self._threads_max + 16
+        higher = int(self._memory_max * KERNEL_MARGIN), self._threads_max + 16
         self._cgroup = kernel.Cgroup(limits.cgroup, *higher) if limits.cgroup else None
         self._threads: usage.Threads = {}
         self._counts = usage.Memory()
@@ -206,6 +205,14 @@ class Watch:
         """Apply the kernel's limits to a new sandbox, before the job's code runs in it."""
         roots = self._watched.pids
         await self._in_thread(lambda: self._restrict(roots, list(self._threads_below(roots))))
+
+    def raise_memory(self, memory_bytes: int) -> None:
+        """Follow a new value of `--memory`, or 0 for the default, if it allows the job more."""
+        if (size := _job_bytes(memory_bytes)) > self._memory_max:
+            self._memory_max = size
+            self._limits = replace(self._limits, memory_bytes=memory_bytes or None)
+            if self._cgroup is not None:
+                self._cgroup.limit_memory(int(size * KERNEL_MARGIN))
 
     def take_oom_kill(self) -> bool:
         """Return True if the cgroup's memory limit explains why a worker has just been killed.
@@ -255,9 +262,9 @@ class Watch:
 
     def _error(self, what: str, option: str) -> LimitError:
         # `what` is a phrase such as "had more than 2.0 GiB of files". `option` raises that limit.
+        command = "grid set" if option.startswith("--memory") else "grid leave; grid join -d"
         return LimitError(
-            f"the job {what} on {self._limits.name}: "
-            f"to allow more there, use grid leave; grid join -d {option}"
+            f"the job {what} on {self._limits.name}: to allow more there, use {command} {option}"
         )
 
     async def _in_thread(
@@ -479,8 +486,7 @@ class Watch:
         hold, for example, the job's functions, its arguments and its unread replies.
         """
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
-        allowed = PEER_BYTES + self._memory_max // 2
-        while charged <= allowed:
+        while charged <= (allowed := PEER_BYTES + self._memory_max // 2):
             before = {child: child.received_bytes for child in self._watched.children}
             await trio.sleep(POLL_S)
             before = dict.fromkeys(self._watched.children, 0) | before
@@ -504,6 +510,11 @@ async def shrink() -> None:
         await trio.sleep(pause_s)
         gc.collect()
         memory.release_freed_memory()
+
+
+def _job_bytes(given: int | None) -> int:
+    """Return a job's memory limit on a machine whose `--memory` is `given`."""
+    return given + OVERHEAD_BYTES if given else int(MEMORY_SHARE * resources.machine_bytes()[0])
 
 
 def _is_short(share: float) -> bool:

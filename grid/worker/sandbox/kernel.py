@@ -77,13 +77,17 @@ class Cgroup:
             self.folder.mkdir()
         limits = {
             "cpu.weight": JOB_CPU_WEIGHT,
-            "memory.high": memory_bytes,
-            "memory.max": memory_bytes * 5 // 4,
             "memory.swap.max": 0,
             "pids.max": threads,
         }
         for name, limit in limits.items():
             _write(self.folder / name, limit)
+        self.limit_memory(memory_bytes)
+
+    def limit_memory(self, memory_bytes: int) -> None:
+        """Set the amount above which the job is slowed, and a hard limit somewhat above that."""
+        _write(self.folder / "memory.max", memory_bytes * 5 // 4)
+        _write(self.folder / "memory.high", memory_bytes)
 
     def add(self, pids: list[int]) -> None:
         """Move processes into the cgroup. Their future children will start inside it."""

@@ -319,11 +319,17 @@ class Helper:
 
     # ---- asking for work ----
 
+    def offer_changed(self) -> None:
+        """Ask each job's leader again at once, because this machine may now suit other tasks."""
+        for job, entry in self._board.entries():
+            self.poked(job, entry.leader)
+
     def _slots_free(self) -> None:
         slots = self._services.slots
-        if slots.rests_because or slots.closes_s < math.inf:
+        is_borrowed = slots.closes_s < math.inf
+        if slots.rests_because or is_borrowed or slots.was_resized:
             for helped in self.jobs.values():
-                if helped.remote and helped.remote.surrender() and not slots.rests_because:
+                if helped.remote and helped.remote.surrender() and is_borrowed and slots.working:
                     helped.shunned_until_s = trio.current_time() + TOO_LONG_PAUSE_S
         if self._policy.jobs():
             self._wake.unpark_all()

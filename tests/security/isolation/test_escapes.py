@@ -215,7 +215,7 @@ def test_script_that_takes_too_much_memory_is_told_the_option(victim: Victim) ->
     done = victim.job("import signal\nheld = b'x' * (600 << 20)\nsignal.pause()")
     assert done.status != 0
     assert "the limit of 128 MiB" in done.error
-    assert "grid leave; grid join -d --memory" in done.error
+    assert "grid set --memory" in done.error
     victim.check_unharmed()
 
 

@@ -1,0 +1,67 @@
+"""Implements `grid usage`, which shows the work that each owner has given to the grid and used."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any
+
+import typer
+
+from cli.display.console import console
+from cli.display.overview import owner_names
+from cli.display.text import clean, listed, table
+from cli.errors import UsageError
+from cli.options import Debug, Json, open_client
+from grid.peer.home import parse_duration
+
+TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU-hours used"
+
+
+def usage(
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help="How far to look back, e.g. 12h, 7d or 52w.")
+    ] = "30d",
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Show the core-hours and GPU-hours that each owner has given and used."""
+    period_s = parse_duration(since)
+    if since.strip()[-1].isdigit():
+        raise UsageError(
+            f"--since {since} has no unit", f"for days, type: grid usage --since {since.strip()}d"
+        )
+    _home, client = open_client()
+    with client:
+        found = client.call("usage", period_s=period_s)
+    if json:
+        console.record(found)
+        return
+    start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found["since_s"]))
+    if owners := found["owners"]:
+        console.say(f"Since {start}:")
+        rows = [[name, *_hours(row)] for name, row in zip(owner_names(owners), owners, strict=True)]
+        console.lines(table(TITLES, rows))
+    else:
+        console.say(f"No task has been counted since {start}")
+    for line in _missing(found["missing"]):
+        console.say(f"warning: {line}", "yellow")
+
+
+def _hours(row: Mapping[str, Any]) -> list[str]:
+    amounts = [row[side][key] for key in ("core_hours", "gpu_hours") for side in ("given", "used")]
+    return ["<0.01" if 0 < amount < 0.01 else f"{amount:,.2f}" for amount in amounts]
+
+
+def _missing(machines: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return one sentence for each reason why machines' hours may be incomplete."""
+    groups: dict[str, list[str]] = {}
+    for machine in machines:
+        if machine["reason"] == "outdated":
+            text = "the hours of {} are missing, because an earlier release doesn't count them"
+        elif machine["counted_until_s"] is None:
+            text = "{} didn't answer, so any hours there are missing"
+        else:
+            text = "{} didn't answer, so the hours there count as they were last reported"
+        groups.setdefault(text, []).append(clean(machine["name"]))
+    return [text.format(listed(names, 8)) for text, names in groups.items()]

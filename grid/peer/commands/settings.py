@@ -1,0 +1,72 @@
+"""The peer's side of `grid set`, which changes the slots, memory, GPUs and tags that it offers.
+
+A change never ends a running task. After a reduction, no task starts until enough others have
+ended, and waiting tasks that this machine can't run any more return to their leaders. The memory
+limits of processes that are already running are raised, but not lowered.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import trio
+
+from grid.peer.home import Home, JoinOptions
+from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
+from grid.platform import resources
+from grid.worker.gpu_devices import parse_gpus
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.members.profile import Profile
+    from grid.worker.stealing.helper import Helper
+    from grid.worker.workspace import Services
+
+
+@dataclass
+class Settings:
+    """Applies changed settings to the parts of a running peer."""
+
+    home: Home
+    profile: Profile
+    services: Services
+    helper: Helper
+    tags_changed: Callable[[], Awaitable[Any]]
+    """A function that combines the given tags with those that the machine has by itself."""
+    tell_others: Callable[[], None]
+    """A function that tells the connected peers if this machine has stopped taking tasks."""
+    _changing: trio.Lock = field(default_factory=trio.Lock)
+
+    async def set(self, call: Call) -> Any:
+        """Save and apply the request's `change`, and return the values that are then in force.
+
+        Raises ControlError if the change is invalid or can't be saved. Nothing changes then.
+        """
+        change = msgspec.convert(call.params["change"], Change)
+        slots = self.services.slots
+        async with self._changing:
+            devices = slots.gpus.devices
+            if change.gpus is not None:
+                # The peer's CUDA_VISIBLE_DEVICES decides, and may differ from the command's.
+                devices = await trio.to_thread.run_sync(parse_gpus, change.gpus)
+            if change != Change():
+                await self._apply(change, devices)
+            return describe(self.profile.options, devices) | {"running": True, "busy": slots.busy}
+
+    async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
+        services, slots = self.services, self.services.slots
+        changed = change.applied_to(self.profile.options)
+        self.home.settle(JoinOptions(**changed))
+        options = self.profile.options = replace(self.profile.options, **changed)
+        services.limits = replace(services.limits, memory_bytes=options.memory_bytes or None)
+        services.worker_bytes_max = worker_bytes_of(options)
+        total, memory_bytes = slots_of(options), options.memory_bytes or 0
+        slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=total > 0)
+        slots.given_tags, slots.gpus.devices = frozenset(options.tags or ()), devices
+        await self.tags_changed()
+        slots.resize(total, memory_bytes or resources.machine_bytes()[0])
+        self.tell_others()
+        self.helper.offer_changed()

@@ -1,0 +1,67 @@
+"""Describes the settings that `grid set` changes: a machine's slots, memory, GPUs and tags.
+
+The command uses this module itself if no peer is running. `commands/settings.py` applies a change
+to a running peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from grid.peer.home import ConfigError, JoinOptions
+
+SLOTS_MAX: Final = 4096
+
+
+class Change(msgspec.Struct, frozen=True):
+    """The options of `grid set`. None leaves a setting as it is."""
+
+    slots: Annotated[int, msgspec.Meta(ge=0, le=SLOTS_MAX)] | None = None
+    """Zero means `--no-work`, and any other number means `--work`."""
+    memory_bytes: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    """Zero removes the limit."""
+    gpus: str | None = None
+    tags: tuple[str, ...] | None = None
+    added_tags: tuple[str, ...] = ()
+    dropped_tags: tuple[str, ...] = ()
+
+    def applied_to(self, options: JoinOptions) -> dict[str, Any]:
+        """Return the fields of `options` that this change sets, with their new values.
+
+        Raises ConfigError if a tag is dropped that the machine doesn't have.
+        """
+        fields: dict[str, Any] = {"memory_bytes": self.memory_bytes, "gpus": self.gpus}
+        if self.slots is not None:
+            fields |= {"slots": self.slots or None, "no_work": self.slots == 0}
+        if self.tags is not None or self.added_tags or self.dropped_tags:
+            before = (options.tags or ()) if self.tags is None else self.tags
+            tags = dict.fromkeys(filter(None, (*before, *self.added_tags)))
+            for tag in self.dropped_tags:
+                if tag not in tags:
+                    message = f"this machine has no tag {tag!r}"
+                    raise ConfigError("usage", message, "to see its tags, type: grid set")
+            fields["tags"] = tuple(tag for tag in tags if tag not in self.dropped_tags)
+        return {name: value for name, value in fields.items() if value is not None}
+
+
+def slots_of(options: JoinOptions) -> int:
+    """Return the number of slots of a peer with these settled options."""
+    return 0 if options.no_work else (options.slots or 1)
+
+
+def worker_bytes_of(options: JoinOptions) -> int:
+    """Return the memory limit of a worker whose tasks declare none, or 0 for no limit."""
+    return (options.memory_bytes or 0) // max(1, slots_of(options))
+
+
+def describe(options: JoinOptions, devices: Sequence[str]) -> dict[str, Any]:
+    """Return the settings as `grid set --json` prints them. `devices` are the offered GPUs."""
+    return {
+        "slots": slots_of(options),
+        "memory_bytes": options.memory_bytes or None,
+        "gpus": list(devices),
+        "tags": list(options.tags or ()),
+    }

@@ -1,0 +1,218 @@
+"""Exchanges ledgers with other machines, and adds them up for `grid usage`.
+
+A machine may be off when somebody asks, or gone for good like a node of a Slurm allocation. Each
+machine therefore sends its ledger, whenever that has changed, to its *keepers*, the few connected
+machines that are most likely to stay. The command asks all members for their own ledgers and for
+their copies. It prefers a machine's own answer, and otherwise uses the most recent copy.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId, peer_id
+from dht.core.statements import NAME_CHARS_MAX
+from dht.network import Address
+from grid.peer.home import Home
+from grid.peer.members.profile import user
+from grid.peer.usage.books import Books
+from grid.protocol import features, messages
+from grid.protocol.codec import CodecError
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import JobId
+from grid.protocol.reports import usage
+from grid.protocol.reports.usage import HOUR_S, Ledger
+from grid.replication import placement
+from grid.transport.errors import TransportError
+from grid.worker.sharing.turns import Party
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.control import Call
+    from grid.peer.members.members import Members
+    from grid.peer.members.profile import Profile
+    from grid.transport.mesh import Mesh
+
+SAVE_S: Final = 60.0
+"""The interval at which the own ledger is saved and sent. A kill loses at most this much of it."""
+COPIES_SAVE_TURNS: Final = 10
+"""The copies are larger and exist elsewhere too, so they are saved only at every tenth turn."""
+KEEPERS: Final = 3
+"""The number of machines to which this machine sends its ledger."""
+ASK_S: Final = 5.0
+"""The time that other machines have to answer. It is short because a user may be waiting."""
+ASKED_MAX: Final = 1_000
+"""The most machines that are asked. `grid status` lists no more than this."""
+ANSWER_BYTES_MAX: Final = 1 << 19
+"""The limit on the copies in one answer, which is enough for some thousand machines."""
+
+
+@dataclass
+class Accounts:
+    """The peer's part of `grid usage`."""
+
+    home: Home
+    profile: Profile
+    members: Members
+    node: Node
+    mesh: Mesh
+    wall_s: Callable[[], float]
+    _sent: dict[PeerId, Ledger | None] = field(default_factory=dict)
+    """The current keepers, each with the ledger that it has last received."""
+
+    def __post_init__(self) -> None:
+        membership, name = self.profile.membership, self.profile.name[:NAME_CHARS_MAX]
+        owner = bytes(membership.owner)
+        blank = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
+        self._books = Books(self.home, membership.grid, blank)
+        self.requests: dict[type, Callable[[PeerId, Any], Any]] = {
+            messages.UsageWanted: lambda peer, message: self._answer(message.since_s),
+            messages.KeepUsage: self._keep,
+        }
+
+    # ---- keeping the books ----
+
+    async def run(self) -> None:
+        """Save and send this machine's ledger regularly, and save it once more when cancelled."""
+        try:
+            for turn in itertools.count():
+                await trio.sleep(SAVE_S)
+                self._update()
+                await trio.to_thread.run_sync(self._books.save, turn % COPIES_SAVE_TURNS == 0)
+                await self.send()
+        finally:
+            self._update()
+            self._books.save(copies=True)
+
+    def _update(self) -> None:
+        if used := self.profile.slots.meter.take(trio.current_time()):
+            self._books.enter(used, self.wall_s(), self._owner_name)
+
+    def _owner_name(self, party: Party) -> str:
+        spec = self.profile.jobs.board.spec(JobId(party.job))
+        return spec.owner_name if spec else ""
+
+    async def send(self) -> None:
+        """Give this machine's ledger to those of its keepers that lack it. Failures are ignored."""
+        self._update()
+        ledger, now_s = self._books.own, self.wall_s()
+        ranks = {
+            peer: placement.rank(hello.info, now_s)
+            for peer in self.mesh.connected()
+            if (hello := self.mesh.hello(peer)) and features.USAGE in hello.features
+        }
+        self._sent = {peer: self._sent.get(peer) for peer in placement.by_rank(ranks)[:KEEPERS]}
+
+        async def send_to(peer: PeerId) -> None:
+            if await self._request(peer, messages.KeepUsage(ledger)) is not None:
+                self._sent[peer] = ledger
+
+        async with trio.open_nursery() as nursery:
+            for peer, sent in self._sent.items():
+                if ledger.entries and sent is not ledger:
+                    nursery.start_soon(send_to, peer)
+
+    async def _request(self, peer: PeerId, message: messages.Message) -> Sequence[Ledger] | None:
+        with suppress(TransportError, CodecError, trio.TooSlowError):
+            answer = messages.decode(await self.mesh.request(peer, messages.encode(message), ASK_S))
+            if isinstance(answer, messages.Usage):
+                return answer.ledgers
+        return None
+
+    # ---- answering other machines ----
+
+    def _keep(self, peer: PeerId, message: messages.KeepUsage) -> messages.Usage:
+        ledger = message.ledger
+        if ledger.machine != peer:
+            raise RefusedError(f"{peer.hex()[:8]} sent the ledger of {ledger.machine.hex()[:8]}")
+        # A date in the future would protect the copy from ever being dropped.
+        self._books.keep(replace(ledger, at_s=min(ledger.at_s, self.wall_s())))
+        return messages.Usage()
+
+    def _answer(self, since_s: float) -> messages.Usage:
+        self._update()
+        copies = (each.since(since_s) for each in self._books.copies.values())
+        own = self._books.own.since(since_s)
+        return messages.Usage((own, *usage.newest(copies, ANSWER_BYTES_MAX)))
+
+    # ---- the command ----
+
+    async def usage(self, call: Call) -> Any:
+        """Return the data of `grid usage` for the last `period_s` seconds."""
+        now_s = self.wall_s()
+        period_s = min(call.params["period_s"], usage.AGE_S_MAX, now_s)
+        since_s = usage.period_start(now_s - period_s, now_s)
+        answers, outdated = await self._ask_all(since_s)
+        # A machine's own ledger sorts after all copies of it, and so replaces them.
+        ranked = sorted(
+            ((each.machine == peer, each) for peer, found in answers.items() for each in found),
+            key=lambda pair: (pair[0], pair[1].at_s),
+        )
+        ledgers = {PeerId(each.machine): each for _, each in ranked}
+        names = {
+            peer_id(key): each.name
+            for key, each in self.members.directory.machines().items()
+            if peer_id(key) not in self.members.out
+        }
+        names |= {peer: each.name for peer, each in ledgers.items() if each.entries}
+        missing = [
+            {
+                "id": peer.hex(),
+                "name": name or peer.hex()[:8],
+                "reason": "outdated" if peer in outdated else "silent",
+                "counted_until_s": ledgers[peer].at_s if peer in ledgers else None,
+            }
+            for peer, name in sorted(names.items(), key=lambda pair: pair[::-1])
+            if peer not in answers
+        ]
+        return {"since_s": since_s, "owners": _by_owner(ledgers.values()), "missing": missing}
+
+    async def _ask_all(self, since_s: float) -> tuple[dict[PeerId, Sequence[Ledger]], set[PeerId]]:
+        """Return the machines' answers, and the machines whose release is too old to answer."""
+        mesh = self.mesh
+        answers: dict[PeerId, Sequence[Ledger]] = {mesh.id: self._answer(since_s).ledgers}
+        outdated = set(mesh.incompatible())
+
+        async def ask(peer: PeerId, addresses: list[Address]) -> None:
+            with suppress(TransportError):
+                await mesh.connect(peer, addresses)
+            if (hello := mesh.hello(peer)) is None:
+                return
+            if features.USAGE not in hello.features:
+                outdated.add(peer)
+            elif (found := await self._request(peer, messages.UsageWanted(since_s))) is not None:
+                answers[peer] = found
+
+        peers: dict[PeerId, list[Address]] = {peer: [] for peer in mesh.connected()}
+        peers |= {each.id: [each.address] for each in await self.node.crawl() if each.id != mesh.id}
+        with trio.move_on_after(ASK_S):
+            async with trio.open_nursery() as nursery:
+                for peer in list(peers)[:ASKED_MAX]:
+                    nursery.start_soon(ask, peer, peers[peer])
+        return answers, outdated
+
+
+def _by_owner(ledgers: Iterable[Ledger]) -> list[dict[str, Any]]:
+    """Return a row for each owner who has given or used anything, with the heaviest user first."""
+    rows: dict[bytes, dict[str, Any]] = {}
+    names: dict[bytes, str] = {}
+    for ledger in ledgers:
+        names |= dict(ledger.names)
+        for entry in ledger.entries:
+            for owner, side in ((ledger.owner, "given"), (entry.owner, "used")):
+                row = rows.setdefault(
+                    owner, {key: {"core_hours": 0.0, "gpu_hours": 0.0} for key in ("given", "used")}
+                )
+                row[side]["core_hours"] += entry.core_s / HOUR_S
+                row[side]["gpu_hours"] += entry.gpu_s / HOUR_S
+    return [
+        {"owner": owner.hex(), "owner_name": names.get(owner, "")} | rows[owner]
+        for owner in sorted(rows, key=lambda owner: (-rows[owner]["used"]["core_hours"], owner))
+    ]

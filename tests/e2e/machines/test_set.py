@@ -1,0 +1,61 @@
+"""Tests that `grid set` changes what a machine offers while jobs run, and saves the change."""
+
+from __future__ import annotations
+
+import json
+
+from tests.e2e.gates import GATE, Gate
+from tests.program import until
+
+HUNGRY = (
+    GATE
+    + """
+import grid
+
+def hungry():
+    gate(2)
+    return len(b"x" * (600 << 20)) >> 20
+
+grid.submit(gate).result()
+print(grid.submit(hungry).result())
+"""
+)
+
+
+def test_values_are_checked_and_saved_without_a_peer(grid):
+    machine = grid.home()
+    assert "slots" in machine("set").out
+    assert not machine.home.exists()
+    saved = machine("set", "--json", "--slots", "3", "--memory", "1G", "--tag", "a", "--tag", "b")
+    assert (saved.json["slots"], saved.json["running"]) == (3, False)
+    for words in (["--slots", "-1"], ["--memory", "x"], ["--gpus", "x"], ["--drop-tag", "c"]):
+        done = machine("set", "--add-tag", "wrong", *words)
+        assert (done.status, done.out) == (2, ""), done.error
+    done = machine("set", "--slots", "0", "--add-tag", "c", "--drop-tag", "a", "--memory", "all")
+    assert [line.split()[:3] for line in done.out.splitlines()] == [
+        ["slots", "0", "(this"],
+        ["memory", "all"],
+        ["gpus", "none"],
+        ["tags", "b", "c"],
+    ]
+    assert machine("set", "--json", "--tag", "").json["tags"] == []
+
+
+def test_waiting_job_gets_slots_and_memory_without_a_restart(grid, tmp_path):
+    gate = Gate(tmp_path / "gate")
+    grid.options += ["--no-work", "--memory", "200M"]
+    machine = grid.found()
+    job = machine.detached(HUNGRY, "--tag", "big", *gate.options)
+    assert machine("set", "--json", "--slots", "1", "--add-tag", "big").json["running"]
+    until(lambda: gate.seen(machine.id), "the first task runs")
+    assert machine("set", "--json", "--memory", "2G").json["busy"] == 1
+    gate.open()
+    assert machine("wait", job).status == 0
+    assert machine("logs", job).out == "600\n"
+    saved = json.loads((machine.home / "settings.json").read_text())
+    assert (saved["no_work"], saved["memory_bytes"], saved["tags"]) == (False, 2 << 30, ["big"])
+
+    header, row = machine("usage").out.splitlines()
+    assert header.split()[:3] == ["OWNER", "CORE-HOURS", "GIVEN"]
+    assert row.split()[1] == row.split()[2] != "0.00"
+    assert "has no unit" in machine("usage", "--since", "30").error
