@@ -74,4 +74,5 @@ def _lower_autogroup(path: str) -> None:
         nice = min(NICE_MAX, round(math.log(capacity.cpus() / SESSIONS_WEIGHT, NICE_STEP)))
         if int(words[-1]) < nice:
             with open(path, "wb", buffering=0) as file:
-                file.write(b"%d" % nice)
+                # `file.write` would hide EAGAIN, by returning None.
+                os.write(file.fileno(), b"%d" % nice)

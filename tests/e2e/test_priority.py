@@ -77,3 +77,25 @@ def test_lowering_includes_the_disk_and_spares_the_callers_session():
         assert priority.lower(child.pid)
         assert tuple(psutil.Process(child.pid).ionice()) == (psutil.IOPRIO_CLASS_BE, 7)
     assert priority.read_kernel_file("/proc/self/autogroup") == before
+
+
+ORDINARY_USER = """
+import os, subprocess
+from grid.platform import priority
+
+if os.getuid() == 0:
+    os.setuid(65534)
+children = [subprocess.Popen("cat", stdin=subprocess.PIPE, start_new_session=True) for _ in range(2)]
+for child in children:
+    while not priority.lower(child.pid):
+        pass
+    print(open(f"/proc/{child.pid}/autogroup").read().split()[-1] != "0")
+"""
+
+
+@pytest.mark.skipif(
+    not priority.read_kernel_file("/proc/self/autogroup"), reason="there are no autogroups"
+)
+def test_lowering_says_when_an_ordinary_user_must_try_again():
+    out = subprocess.check_output([sys.executable, "-c", ORDINARY_USER], timeout=PATIENCE_S)
+    assert out.split() == [b"True", b"True"]
