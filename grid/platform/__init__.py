@@ -10,6 +10,7 @@ without them.
 - `activity.py` finds out whether a person is using the machine, and whether it is on battery.
 - `appends.py` reports files that C code and subprocesses open for appending.
 - `capacity.py` finds the cores and memory that this process may use.
+- `executables.py` tells which machines can execute a compiled program.
 - `files.py` has operations on files and descriptors.
 - `firewall.py` finds the command that would open a port in this machine's firewall.
 - `host.py` identifies the machine.

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from grid.api.commands.plan import JOB_PYTHON
+from grid.platform.executables import COMPILED, platform_of
 
 PYTHON_SUFFIXES: Final = (".py", ".pyw", ".ipynb")
 SHELL_SUFFIXES: Final = (".sh", ".bash")
@@ -26,8 +27,6 @@ SHELL: Final = re.compile(r"(ba|da|k|z|a)?sh")
 """Matches the names of shells."""
 RUNS_PYTHON: Final = re.compile(r".*python.*|pypy.*|uvx?|pipx|pip-run|hatch|pdm|grid")
 """Matches the names of programs that mark a file as Python if they appear in its `#!` line."""
-COMPILED: Final = (b"\x7fELF", b"\xcf\xfa\xed\xfe", b"\xca\xfe\xba\xbe")
-"""The first bytes of compiled programs on Linux and macOS."""
 LINE_BYTES_MAX: Final = 4096
 """This much of a file's first line is read. Linux itself reads 256 bytes."""
 
@@ -42,7 +41,9 @@ class Program(NamedTuple):
     file: str = ""
     """The path of the program or script, if it is sent with the job."""
     required: Sequence[str] = ()
-    """The programs that a machine must have, as names on PATH or as absolute paths."""
+    """The programs that a machine must have, as names on PATH or as absolute paths. A compiled
+    program that is sent requires a kind of machine instead (see `grid.platform.executables`).
+    """
 
     @property
     def is_python(self) -> bool:
@@ -80,7 +81,7 @@ def program_of(words: list[str]) -> Program:
     if is_python_script(first):
         return _sent(first, rest, [JOB_PYTHON])
     if line.startswith(COMPILED):
-        return _sent(first, rest, [])
+        return _sent(first, rest, [])._replace(required=[platform_of(line)])
     interpreter = _shebang(line) or [DEFAULT_SHELL]
     # `env` finds the real interpreter, which follows its options and variables.
     found = [word for word in interpreter[1:] if not word.startswith("-") and "=" not in word]

@@ -29,7 +29,7 @@ import trio
 
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
-from grid.platform import nvidia, resources
+from grid.platform import executables, nvidia, resources
 from grid.storage import trees
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
@@ -331,6 +331,10 @@ class JobProcesses:
 
     async def require(self, programs: tuple[str, ...]) -> None:
         """Raise WorkerStartError unless the job's processes can run each of these programs."""
+        if programs and programs[0].startswith(executables.PLATFORM_MARK):
+            if why := executables.why_foreign(programs[0]):
+                raise WorkerStartError(why)
+            return
         path = self._setup.env.get("PATH", os.defpath)
         if missing := await (await self._ready_server()).missing(programs, path):
             raise WorkerStartError(await trio.to_thread.run_sync(_why_missing, missing[0], path))

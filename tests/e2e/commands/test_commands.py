@@ -43,6 +43,14 @@ def test_compiled_program_is_sent_and_its_binary_output_is_exact(peer: Peer) -> 
     assert (done.status, done.out.encode(errors="surrogateescape") == data) == (0, True), done.err
 
 
+def test_program_for_another_processor_is_not_started(peer: Peer) -> None:
+    number, name = (183, "aarch64") if os.uname().machine == "x86_64" else (62, "x86_64")
+    (peer.folder / "sim").write_bytes(b"\x7fELF\2\1\1".ljust(18, b"\0") + bytes([number, 0]))
+    done = peer("submit", "./sim")
+    assert done.status == 125
+    assert f"the program is compiled for Linux {name}" in " ".join(done.err.split())
+
+
 def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     script = 'echo "out $1"; echo "err $1" >&2; case $1 in b*) exit 3;; c) kill 0;; esac'
     done = peer(
