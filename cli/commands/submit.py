@@ -377,32 +377,23 @@ def _submit(job: Job, local: int | None) -> int:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
         console.busy("Starting a throwaway grid")
-        if devices := _local_gpus(submission):
-            grid.offer_gpus(devices)
+        _check_local_gpus(submission["options"].get("gpus", 0))
         grid.ready()
         with Client.open(grid.home) as client:
             return _follow(job, grid.home, client, submission, throwaway=True)
 
 
-def _local_gpus(submission: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the GPUs for a throwaway grid: all of this machine's, if the job asks for any.
-
-    Raises UsageError if they are too few for the job's default.
-    """
-    from grid.protocol.features import GPUS
-
-    wanted = submission["options"].get("gpus", 0)
-    if not wanted and GPUS not in submission["needs"]:
-        return ()
+def _check_local_gpus(wanted: float) -> None:
+    """Raise UsageError if a throwaway grid would have too few GPUs for the job's `--gpus`."""
+    if not wanted:
+        return
     from grid.worker.gpu_devices import available
 
-    devices = (available() or ())[:GPUS_MAX]
-    if wanted > len(devices):
+    if wanted > (found := len(available() or ())):
         raise UsageError(
-            f"the job has --gpus {wanted:g}, but a throwaway grid finds {len(devices)} here",
+            f"the job has --gpus {wanted:g}, but a throwaway grid finds {found} here",
             "submit it on a grid that has GPUs, or with --gpus 0",
         )
-    return devices
 
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:

@@ -15,7 +15,6 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
 
@@ -77,14 +76,6 @@ class LocalGrid:
         """
         return self._root
 
-    def offer_gpus(self, devices: tuple[str, ...]) -> None:
-        """Start the first peer again, with these GPUs. Call this before `ready`."""
-        with self._processes[0] as first:
-            os.killpg(first.pid, signal.SIGKILL)
-        self._processes.clear()
-        trees.remove(self.home)
-        self._start(0, options=["--gpus", ",".join(devices)])
-
     def ready(self) -> None:
         """Start the remaining peers and wait for all. Raises ControlError if a peer fails."""
         wait_ready(self._processes[0], self._log(0))
@@ -106,9 +97,8 @@ class LocalGrid:
     def _log(self, index: int) -> Path:
         return self._root / f"{index}.log"
 
-    def _start(self, index: int, invite: str = "", options: Sequence[str] = ()) -> None:
+    def _start(self, index: int, invite: str = "") -> None:
         arguments = [
-            *options,
             "--throwaway",
             "--allow-network",
             "--home",

@@ -21,7 +21,6 @@ import os
 import re
 import shlex
 import sys
-import warnings
 from collections.abc import Container, Iterable, Mapping
 from fnmatch import fnmatch
 from itertools import islice
@@ -191,27 +190,9 @@ def pack(
         lay_out=_opens_inputs_by_path(snapshot, collector, placed),
         left=snapshot.left,
         unsent=_write_unsent(snapshot, staging),
-        needs=[features.GPUS] if any(map(_asks_for_gpus, [path, *found.files])) else [],
-    )
-
-
-def _asks_for_gpus(path: Path) -> bool:
-    """Return True if a source file has a call such as `grid.options(gpus=1)`.
-
-    The call declares its need when it runs. That is too late if it runs on a machine of an earlier
-    release, where `grid.options` has no such parameter.
-    """
-    try:
-        source = path.read_bytes() if path.suffix not in CODE - {".py"} else b""
-        with warnings.catch_warnings(action="ignore"):
-            nodes = ast.walk(ast.parse(source)) if b"gpus" in source else ()
-    except (OSError, SyntaxError, ValueError, RecursionError):
-        return False
-    return any(
-        isinstance(node, ast.Call)
-        and any(keyword.arg == "gpus" for keyword in node.keywords)
-        and ast.unparse(node.func).rpartition(".")[2] == "options"
-        for node in nodes
+        # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
+        # earlier release would reject before the call could declare its need.
+        needs=[features.GPUS] if "gpus" in merged else [],
     )
 
 

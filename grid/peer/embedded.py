@@ -28,7 +28,7 @@ import shutil
 import signal
 import socket
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -42,9 +42,10 @@ from grid.ipc.temporary import TemporaryFolder
 from grid.platform import capacity, resources
 from grid.protocol import features
 from grid.protocol.job import JobId
-from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
 from grid.scheduler.driver import serve_driver, shared_bytes
+from grid.scheduler.local_gpus import offer_local_gpus
+from grid.scheduler.producer import Post
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, allow_feature
 from grid.storage import payload as payloads
@@ -67,10 +68,6 @@ task.
 """
 EXIT_HEADER = 2
 """The exit status if the script's header is invalid. The reason is printed to stderr."""
-NO_GPUS = (
-    "no GPU was found here, so the tasks that ask for one run without it; "
-    "if there are GPUs, list them in CUDA_VISIBLE_DEVICES"
-)
 
 
 class EveryTag(frozenset[str]):
@@ -156,7 +153,7 @@ async def _serve(
     scheduler = Scheduler(
         job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"])
     )
-    _offer_gpus_on_demand(scheduler, slots)
+    await _offer_gpus_on_demand(scheduler, slots, nursery)
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(
@@ -204,26 +201,20 @@ async def _serve(
     await processes.aclose()
 
 
-def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots) -> None:
-    """Offer this machine's GPUs once the script asks for one. Finding them can take seconds."""
+async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
+    """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one."""
 
-    @functools.cache
-    def offer() -> None:
-        slots.gpus.devices = (gpu_devices.available() or ())[:GPUS_MAX]
-        scheduler.gpus_max = len(slots.gpus.devices)
-        if not slots.gpus.devices:
-            print(f"grid: {NO_GPUS}", file=sys.stderr)
+    def tell(text: str) -> None:
+        print(f"grid: {text}", file=sys.stderr)
 
-    def need(
-        request: wire.Need, post: Callable[[wire.ToChild, payloads.Payload], None], nested: bool
-    ) -> None:
+    async def answer(request: wire.Need, post: Post, nested: bool) -> None:
         if request.feature == features.GPUS:
-            offer()
+            await offer_local_gpus(scheduler, slots, tell)
         allow_feature(request, post, nested)
 
-    scheduler.hooks = HelperHooks(need=need)
+    scheduler.hooks = HelperHooks(need=lambda *request: nursery.start_soon(answer, *request))
     if scheduler.defaults.gpus:
-        offer()
+        await offer_local_gpus(scheduler, slots, tell)
 
 
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:

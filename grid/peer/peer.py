@@ -298,6 +298,7 @@ class Peer:
                     sandbox=sandbox_of(machine.probe(), home, options),
                     limits=allowed,
                     allows_network=bool(options.allow_network),
+                    is_throwaway=options.throwaway,
                     relinked=self.files.relinked,
                     refusal=self.access.refusal,
                     trusts=self.access.trusts,

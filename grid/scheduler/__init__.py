@@ -14,6 +14,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `checkpoints.py` serves `grid.checkpoint` and `grid.resume`.
 - `discards.py` deletes the blobs (stored files and objects) that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
+- `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
 - `obstacles.py` says which machines could run the waiting tasks, and who holds them.
 - `tasks/` tracks each task from its creation to its result.

@@ -51,6 +51,7 @@ from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
+from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_files import keep_output
@@ -429,6 +430,8 @@ class JobRun:
         )
         async with trio.open_nursery() as nursery:
             try:
+                if spec.gpus:
+                    await self.find_gpus()
                 data = JobData(self.job, self._services.store, self._services.fetcher, self.find)
                 async with open_workspace(
                     self.job,
@@ -464,6 +467,19 @@ class JobRun:
                     return await self._conclude(place, scheduler, nursery)
             finally:
                 nursery.cancel_scope.cancel()
+                if self._services.is_throwaway:
+                    # The job's next leader will offer the same GPUs.
+                    self._services.slots.gpus.devices = ()
+
+    async def find_gpus(self) -> None:
+        """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
+
+        def tell(text: str) -> None:
+            if self._recorder is not None:
+                self._recorder.tell("no-gpus", text)
+
+        if self._services.is_throwaway and self.scheduler is not None:
+            await offer_local_gpus(self.scheduler, self._services.slots, tell)
 
     def _exceeded(self, error: PeerError) -> None:
         """End the job, whose processes were killed for exceeding this machine's limits."""

@@ -107,6 +107,8 @@ class Services:
     sandbox: Sandbox | None = None
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
+    is_throwaway: bool = False
+    """True if the peer belongs to a throwaway grid, which runs one job on one machine."""
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
     """A callback that is called when a hard link to a blob (a stored file) is added or removed.
     Either action changes the file's ctime. Without the callback, the `grid://` file system would

@@ -189,10 +189,23 @@ def test_peer_checks_the_submitted_values(one: Peer, options: dict[str, object])
 
 
 @pytest.mark.long
-def test_throwaway_grid_offers_this_machines_gpus(grid: Grid) -> None:
+@pytest.mark.parametrize(
+    ("options", "visible", "seen"),
+    [
+        (["--local", "2"], "MIG-1,MIG-2", "MIG-1 MIG-1,MIG-2"),
+        pytest.param(["--gpus", "0"], "", " ", marks=pytest.mark.full),
+        pytest.param(["--gpus", "1"], "MIG-1", "MIG-1 MIG-1", marks=pytest.mark.full),
+    ],
+)
+def test_throwaway_grid_shares_the_local_gpus_or_does_without(
+    grid: Grid, options: list[str], visible: str, seen: str
+) -> None:
     peer = grid.home()
-    script = peer.script(SEES + "print(grid.options(gpus=1).submit(sees).result())")
-    runs(peer("submit", script, CUDA_VISIBLE_DEVICES="MIG-1"), "MIG-1\n")
+    first = "asks()" if "1" in options else "asks(gpus=1)"
+    script = peer.script(SEES + f"print({first}, asks(gpus=4))")
+    done = peer("submit", *options, script, CUDA_VISIBLE_DEVICES=visible)
+    runs(done, f"{seen}\n")
+    assert done.err.count("no GPU was found") == (not visible)
 
 
 def test_plain_python_shares_the_local_gpus_or_does_without(grid: Grid) -> None:

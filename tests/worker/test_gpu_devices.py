@@ -157,12 +157,17 @@ def test_impossible_amount_is_refused(amount: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("call", "needed"), [("grid.options(gpus=len(''))", True), ("dict(gpus=1)", False)]
+    ("text", "options", "needed"),
+    [
+        ("import grid\ngrid.options(gpus=1)", {}, False),
+        ("", {"gpus": 0.0}, True),
+        ("# /// script\n# [tool.grid]\n# gpus = 0\n# ///", {}, True),
+    ],
 )
-def test_script_that_counts_gpus_needs_the_feature_from_its_start(
-    tmp_path: Path, call: str, needed: bool
+def test_job_needs_the_feature_from_its_start_only_if_an_option_says_so(
+    tmp_path: Path, text: str, options: dict[str, float], needed: bool
 ) -> None:
-    (script := tmp_path / "job.py").write_text(f"import grid\n{call}\n")
+    (script := tmp_path / "job.py").write_text(text)
     (staging := tmp_path / "staging").mkdir()
-    assert pack(script, [], {}, staging).needs == [features.GPUS] * needed
+    assert pack(script, [], options, staging).needs == [features.GPUS] * needed
     assert needs.GPUS == features.GPUS

@@ -107,6 +107,8 @@ class NeedGate:
     async def _need(self, feature: str, nested: bool) -> None:
         """Return once the job may use the feature. Raises RefusedError if it can't."""
         run, replica = self.run, self.run.replica
+        if feature == features.GPUS:
+            await run.find_gpus()
         if feature in (run.needs if replica is None else replica.job_state.needs):
             return
         if feature not in self._table.own:

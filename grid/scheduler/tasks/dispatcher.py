@@ -169,7 +169,7 @@ class Dispatcher:
         self.recorder = Recorder()
         self.hooks = HelperHooks()
         self.gpus_max = GPUS_MAX
-        """The number of GPUs that a task gets if it asks for more. `python job.py` lowers it."""
+        """The number of GPUs that a task gets if it asks for more. See `local_gpus.py`."""
         self.job = job
         self.me = me
         self.defaults = defaults
