@@ -412,7 +412,7 @@ class Group:
 
     async def _confirm(self, replica: CatalogueReplica, statuses: dict[PeerId, Status]) -> None:
         if replica.state.awaited and keepers.are_back(
-            replica.state.awaited, replica.history, statuses
+            replica.state.awaited, replica.history, statuses, self._peers.members.revoked()
         ):
             # All peers must learn the confirmed group's members before the next write, and they
             # learn them from the leader's survey. Writes wait until `complete` is true, and only a

@@ -23,7 +23,7 @@ those answer too.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -69,14 +69,18 @@ class Keepers:
                     self._saved = members
 
 
-def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]) -> bool:
+def are_back(
+    awaited: Members, history: bytes, statuses: Mapping[PeerId, Status], revoked: Collection[PeerId]
+) -> bool:
     """Return whether the branch `history` may be confirmed. `statuses` are the answers of the peers
     that were asked for their state.
 
     Confirmation requires a majority of the old voters, `awaited`. It also requires a majority of
     each group of keepers that these voters remember. The rule repeats for the groups that those
     keepers remember, and so on. A peer counts towards a majority only if it answered and does not
-    hold a different history.
+    hold a different history. The `revoked` peers will never answer, and no member would follow
+    them, so they don't count as part of any group. They may have known of later keepers, so the
+    memory of every peer that answers stands in for theirs.
     """
     back = {
         peer
@@ -86,9 +90,10 @@ def are_back(awaited: Members, history: bytes, statuses: Mapping[PeerId, Status]
     groups = [awaited]
     # `groups` grows during the loop, but by at most one group for each peer, so the loop ends.
     for group in groups:
-        if 2 * len(back.intersection(group)) <= len(group):
+        staying = {peer for peer in group if peer not in revoked}
+        if staying and 2 * len(back & staying) <= len(staying):
             return False
-        for peer in group:
+        for peer in group if staying.issuperset(group) else statuses:
             if peer in statuses and (later := statuses[peer].keepers) and later not in groups:
                 groups.append(later)
     return True

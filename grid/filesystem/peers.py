@@ -57,6 +57,10 @@ class Members:
         """Return the members that this peer has heard of, including those that are switched off."""
         return ()
 
+    def revoked(self) -> Collection[PeerId]:
+        """Return the machines that were thrown out of the grid."""
+        return ()
+
     def creator(self) -> PeerId | None:
         """Return the machine that created the grid. All other members have joined it."""
         return None

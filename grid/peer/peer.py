@@ -487,7 +487,13 @@ class Peer:
         self.links.name = self.inventory.name = members.name
         self._accounts = Accounts(home, self._profile, members, node, mesh, machine.wall_s)
         self.files.node.peers.members = KnownMembers(
-            membership, members.directory, self.links, node, mesh, machine.wall_s
+            membership,
+            members.directory,
+            self.links,
+            node,
+            mesh,
+            machine.wall_s,
+            lambda: members.out,
         )
 
         # Route connection events and other peers' messages to the parts.

@@ -148,6 +148,19 @@ async def test_those_who_handed_the_names_on_do_not_vouch_for_an_old_log(
     assert await old.files() == {"a": b"a", "b": b"b", "lock": b"first"}
 
 
+async def test_a_branch_does_not_wait_for_revoked_voters(world: World, autojump_clock) -> None:
+    survivor, *others = await world.add(3)
+    await survivor.put({"a": b"a"})
+    for host in others:
+        host.kill()
+    await survivor.put({"b": b"b"})
+    with pytest.raises(BlockingIOError):
+        await survivor.put({"lock": b"first"}, overwrite=False)
+    survivor.node.peers.members.revoked = lambda: [host.id for host in others]
+    await world.heal()
+    await survivor.put({"lock": b"first"}, overwrite=False)
+
+
 @pytest.mark.long
 async def test_a_branch_is_not_confirmed_twice_by_the_same_machines(
     world: World, autojump_clock

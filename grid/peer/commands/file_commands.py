@@ -45,6 +45,8 @@ class KnownMembers(Members):
     dht: Node
     mesh: Mesh
     clock: Callable[[], float]
+    out: Callable[[], Collection[PeerId]]
+    """A function that returns the revoked machines."""
 
     def all(self) -> Collection[PeerId]:
         amendments, now_s = self.membership.amendments, self.clock()
@@ -52,6 +54,9 @@ class KnownMembers(Members):
         # The machine's own chain names the creator, even if the roster has not arrived yet.
         chains.append(self.membership.chain[:1])
         return {peer_id(chain[-1].key): None for chain in chains if amendments.holds(chain, now_s)}
+
+    def revoked(self) -> Collection[PeerId]:
+        return self.out()
 
     def creator(self) -> PeerId:
         return peer_id(self.membership.chain[0].key)
