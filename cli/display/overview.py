@@ -507,9 +507,13 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
 
 
 def _cores(peer: Mapping[str, Any]) -> tuple[int, int]:
-    """Return the numbers of busy cores and of all cores that a machine offers."""
+    """Return the numbers of busy cores and of all cores that a machine offers.
+
+    A machine that rests offers none. While it lets its tasks finish, their cores count as offered.
+    """
     slots = peer.get("slots") or {}
-    return int(slots.get("busy") or 0), int(slots.get("total") or 0)
+    busy = int(slots.get("busy") or 0)
+    return busy, int(slots.get("total") or busy)
 
 
 def _cores_of(peer: Mapping[str, Any]) -> str:

@@ -348,6 +348,11 @@ def test_machine_that_left_is_not_shown_as_lost() -> None:
     assert [note.split()[0] for note in notes] == ["left", "gone"]
 
 
+def test_resting_machine_shows_the_cores_of_the_tasks_that_it_lets_finish() -> None:
+    status = {"peers": [machine(1, slots={"total": 0, "busy": 2}, idle_because="rests: paused")]}
+    assert "2/2" in "".join(text for text, _ in plain_machines(status)[1])
+
+
 def test_owners_of_one_name_are_told_apart() -> None:
     peers = [
         machine(1, owner="a" * 40),
