@@ -7,6 +7,7 @@ affects. `obstacles.py` adds the reasons that lie with the grid's machines.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
 from dht.core.identity import PeerId
@@ -160,19 +161,19 @@ def explain(
             # No other peer has reported that it holds the tasks yet, or this machine is still
             # fetching their inputs.
             add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
-    queues: dict[Resources, int] = {}
+    queues: Counter[tuple[Resources, bool]] = Counter()
     for stage in runner.queue.stages():
         needs = runner.store.stages[stage].needs._replace(cpus=1)
-        queues[needs] = queues.get(needs, 0) + runner.queue.count(stage)
+        queues[needs, runner.would_outlast(stage)] += runner.queue.count(stage)
     # Tasks that are counted alike share a reason, such as all that the leader could run itself.
     counts: dict[tuple[str, str, str], int] = {}
-    for needs, tasks in queues.items():
-        wording = _waits_for(needs, runner.slots, here, machines)
+    for (needs, is_too_long), tasks in queues.items():
+        wording = _waits_for(needs, is_too_long, runner.slots, here, machines)
         counts[wording] = counts.get(wording, 0) + tasks
     for (code, one, many), tasks in list(counts.items())[:PEERS_MAX]:
         add(code, tasks, one, many)
     if machines is not None:
-        kinds = list(queues)[:PEERS_MAX]
+        kinds = [needs for needs, _ in queues][:PEERS_MAX]
         missing = {each["text"]: each for needs in kinds for each in machines.why_none(needs)}
         suitable = [peer for needs in kinds for peer in machines.suitable(needs)]
         reasons += [*missing.values(), *machines.why_taken([*suitable, *machines.queuing()])]
@@ -185,12 +186,13 @@ def explain(
 
 
 def _waits_for(
-    needs: Resources, slots: Slots, here: str, machines: Machines | None
+    needs: Resources, is_too_long: bool, slots: Slots, here: str, machines: Machines | None
 ) -> tuple[str, str, str]:
     """Return the code for queued tasks with these needs, and its texts for one task and for many.
 
     The code says what the leader itself lacks, whatever the other machines have. Cores are never
-    lacking: a task that asks for more than a machine has takes all of them.
+    lacking: a task that asks for more than a machine has takes all of them. `is_too_long` means
+    that the leader is borrowed, and would leave before such a task ends.
     """
     if lack := slots.offer.lacks(needs):
         what = f"a machine with {in_words(needs)}"
@@ -201,6 +203,8 @@ def _waits_for(
     elif not slots.working:
         now = " at the moment" if slots.total else ""
         code, what = "no-slot", f"another machine: {here} runs no tasks{now}"
+    elif is_too_long:
+        code, what = "no-slot", f"another machine: {here} leaves too soon to finish such a task"
     elif needs.gpus:
         code, what = "no-free-slot", "a free core and GPU"
     else:

@@ -139,7 +139,7 @@ class TaskRunner:
             work
             for work in (*self.queue.ranges(), *self.fetches)
             if not self.slots.working
-            or self._would_outlast(work.stage)
+            or self.would_outlast(work.stage)
             or not offer.covers(self.store.stages[work.stage].needs)
         ]
         for work in works:
@@ -390,7 +390,7 @@ class TaskRunner:
             known = self.store.stages[stage]
             if known.function.body is None or known.needs != needs:
                 return 0
-            if (ahead and self._runs_long(stage)) or self._would_outlast(stage):
+            if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
                 return 0
             return known.pace.grain(self.queue.count(stage), self.slots.total)
 
@@ -453,7 +453,7 @@ class TaskRunner:
         pace = self.store.stages[stage].pace.per_task_s
         return pace is None or pace > limits.GRAIN_S
 
-    def _would_outlast(self, stage: int) -> bool:
+    def would_outlast(self, stage: int) -> bool:
         """Return True if the stage's tasks are known to take longer than this machine stays."""
         if self.slots.closes_s == math.inf:
             return False

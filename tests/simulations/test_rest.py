@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 
 import pytest
@@ -198,6 +199,57 @@ def test_submitter_is_told_to_stay_on_if_only_a_borrowed_machine_has_a_copy():
         told = await story.detach()
         assert not told["can_close"]
         assert "borrowed" in told["text"]
+        await story.finishes(laptop)
+
+    play(plot, 2)
+
+
+@pytest.mark.parametrize("pauses_first", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_verified_job_waits_for_checkers_that_rest(monkeypatch, pauses_first):
+    long_job(monkeypatch, 12, 1.0)
+
+    async def plot(story, laptop, *desks):
+        for desk in desks if pauses_first else ():
+            await desk.ask("pause", {})
+        await story.detach(verify="quorum:2")
+        await trio.sleep(1.5)
+        for desk in desks:
+            await desk.ask("pause", {})
+        await trio.sleep(30)
+        assert (await story.ask(laptop, "show"))["state"] == "running"
+        for desk in desks:
+            await desk.ask("resume", {})
+        await story.finishes(laptop)
+
+    play(plot, 3)
+
+
+def test_borrowed_leader_explains_that_it_would_not_finish_the_tasks(monkeypatch):
+    long_job(monkeypatch, 12, 4.0)
+
+    async def plot(story, laptop):
+        await story.detach()
+        slots(laptop).closes_s = trio.current_time()
+        await trio.sleep(20)
+        (reason,) = (await story.ask(laptop, "explain"))["reasons"]
+        assert reason["code"] == "no-slot"
+        assert f"{laptop.name} leaves too soon" in reason["text"]
+        slots(laptop).closes_s = math.inf
+        await story.finishes(laptop)
+
+    play(plot, 1)
+
+
+def test_borrowed_machine_keeps_no_slot_free_for_a_job_whose_tasks_are_too_long(monkeypatch):
+    long_job(monkeypatch, 24, 4.0)
+
+    async def plot(story, laptop, borrowed):
+        await story.detach()
+        slots(borrowed).closes_s = trio.current_time()
+        await trio.sleep(12)
+        (bid,) = slots(borrowed).bids.values()
+        assert not slots(borrowed).busy
+        assert not bid.is_open(trio.current_time())
         await story.finishes(laptop)
 
     play(plot, 2)

@@ -1,8 +1,8 @@
 """Puts this machine's rest into effect, and answers `grid pause` and `grid resume`.
 
 `Manners.apply` is the only place where a rest takes effect. It is called after each command and
-each message, and every `CHECK_S` while anything depends on the time. A machine that never rests
-polls nothing.
+each message, and every `CHECK_S` while anything depends on the time, or any machine rests. A grid
+in which no machine ever rests polls nothing.
 """
 
 from __future__ import annotations
@@ -85,9 +85,7 @@ class Manners:
 
     async def _watch(self) -> None:
         while True:
-            neighbours = self.neighbours
-            is_timed = self._reasons.can_change or self._departure
-            polls = is_timed or self._reason.text or neighbours.departing
+            polls = self._reasons.can_change or self._departure or self.neighbours.states
             with trio.move_on_after(CHECK_S if polls else math.inf):
                 await self._changed.park()
             await self._reasons.look()
@@ -111,15 +109,20 @@ class Manners:
         for run in self._jobs.led.values():
             if run.copies is not None:
                 run.copies.set_departing(self.neighbours.departing)
-            if reason.text and isinstance(run, ReplicatedRun):
-                self.scripts.offer(run)
+            if isinstance(run, ReplicatedRun):
+                self._tell_who_rests(run)
+                if reason.text:
+                    self.scripts.offer(run)
+
+    def _tell_who_rests(self, run: ReplicatedRun) -> None:
+        """Name the resting machines to a job, including those that rested before it began."""
+        for peer in self.neighbours.states:
+            if run.helpers and peer != self._jobs.me and run.candidates.may_run(peer, run.spec):
+                run.helpers.rests(peer)
 
     def heard(self, peer: PeerId, message: Resting) -> None:
         """Handle another machine's report that it rests, or works again."""
         self.neighbours.note(peer, message)
-        for run in self._jobs.led.values():
-            if message.rests and run.helpers is not None:
-                run.helpers.rests(peer)
         self._update()
 
     # ---- commands ----

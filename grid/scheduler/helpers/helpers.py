@@ -156,7 +156,7 @@ class Helpers:
         self.installing: dict[PeerId, None] = {}
         """The peers that are installing the job's packages."""
         self.resting: dict[PeerId, None] = {}
-        """The peers that had asked for the job's tasks, and have since begun to rest."""
+        """The peers that were seen to rest, and have not asked for the job's tasks since."""
         self._policy = policy
         self._data = data
         self._outgoing = outgoing
@@ -431,8 +431,8 @@ class Helpers:
     def rests(self, peer: PeerId) -> None:
         """Stop expecting a peer to run tasks or checks, until it asks for tasks again."""
         self._idle.remove(peer)
-        if self._placement.asked.pop(peer, None) is not None:
-            self.resting[peer] = None
+        self._placement.asked.pop(peer, None)
+        self.resting[peer] = None
 
     def take_back(self, peer: PeerId, held: Iterable[tuple[int, Iterable[Range]]]) -> None:
         """Tell a peer to drop the `held` tasks, and run all of its tasks elsewhere.

@@ -218,9 +218,7 @@ class Helper:
         work = entry.announcement.work
         self._policy.job_known(job, entry.leader, work, trio.current_time(), greet)
         if job not in self._bids:
-            bid = Bid(
-                Party.of(job, entry.spec), lambda: self._policy.is_due(job, trio.current_time())
-            )
+            bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
         self._wake.unpark_all()
 
@@ -343,17 +341,22 @@ class Helper:
             if bid.is_holding:
                 slots.fill()
 
+    def _is_shunned(self, job: JobId) -> bool:
+        return job in self.jobs and trio.current_time() < self.jobs[job].shunned_until_s
+
+    def _would_ask(self, job: JobId) -> bool:
+        """Return True if a slot that is kept free for the job would lead to a request for tasks."""
+        return self._policy.is_due(job, trio.current_time()) and not self._is_shunned(job)
+
     def _wanted(self, job: JobId) -> int:
         """Return the number of slots for which to request tasks of this job, or 0 to not ask."""
         slots = self._services.slots
-        if slots.draining or slots.total == 0:
+        if slots.draining or slots.total == 0 or self._is_shunned(job):
             return 0
         wanted = slots.open_to(self._bids[job].party)
         helped = self.jobs.get(job)
         if helped is None or helped.remote is None:
             return wanted
-        if trio.current_time() < helped.shunned_until_s:
-            return 0
         runner = helped.remote.runner
         wanted += runner.busy
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
