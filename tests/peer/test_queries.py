@@ -54,7 +54,9 @@ class Lead:
         self.output.state = RUNNING
         self.scheduler = object()
         self.abandoned = False
-        self.replica = SimpleNamespace(branch=Branch(), voters=(peer.id,), job_state=JobState())
+        self.replica = SimpleNamespace(
+            branch=Branch(), voters=(peer.id,), job_state=JobState(), revoked=tuple
+        )
         self.cancelled = trio.Event()
         self._peer = peer
 

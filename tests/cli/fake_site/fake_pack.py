@@ -20,6 +20,7 @@ class Submission(msgspec.Struct):
     staging: str
     notes: list[str]
     env: dict[str, str] = {}
+    needs: tuple[str, ...] = ()
 
 
 def pack(
