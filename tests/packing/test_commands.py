@@ -106,6 +106,16 @@ def test_python_with_a_script_is_a_command_unless_the_script_imports_grid():
         packed(read("plain.py", array="1"))
 
 
+def test_other_placeholders_of_gnu_parallel_are_ordinary_text():
+    assert Template(["echo", "{1}", "{%}"]).command("a", 1) == ["echo", "{1}", "{%}", "a"]
+
+
+def test_sbatch_lines_are_only_comments():
+    write("job.sh", text="#!/bin/sh\n#SBATCH --array=1-3\n#SBATCH --cpus-per-task=8\n")
+    job = pack_command(*read("job.sh"), {"name": "job"}, Path("../staging").resolve())
+    assert (job.options, job.notes, len(packed(read("job.sh"))[0])) == ({}, [], 1)
+
+
 def test_placeholders_are_filled_once():
     template = Template(["x", "{}", "{.}", "{/}", "{//}", "{/.}", "a{#}b", "${#}", "{x}"])
     assert template.command("d.1/-{#} {}.tar.gz", 7)[1:] == [

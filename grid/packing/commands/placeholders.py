@@ -1,4 +1,4 @@
-"""Puts an item into the words of a command, with the placeholders of GNU parallel.
+"""Puts an item into the words of a command, with six of GNU parallel's placeholders.
 
 Each word stays one argument, and is filled in one pass. An item may therefore contain spaces,
 quotes and even placeholders. The exception is the script in `sh -c SCRIPT`, which a shell parses.

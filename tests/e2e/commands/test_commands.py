@@ -64,6 +64,32 @@ def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     assert peer.show("last")["name"].startswith("""sh -c 'echo "out $1";""")
 
 
+def test_failed_command_counts_as_done_and_its_large_file_arrives(peer: Peer) -> None:
+    # The file is larger than a task that raises an error could send.
+    script = "head -c 1000000 /dev/urandom > part{}; exit 3"
+    assert peer("submit", "--array", "1-2", "sh", "-c", script).status == 1
+    assert [(peer.folder / f"part{n}").stat().st_size for n in (1, 2)] == [1_000_000] * 2
+    job = peer.show("last")
+    (stage,) = job["stages"]
+    assert (job["state"], stage["done"], stage["failed"]) == ("failed", 2, 0)
+    assert "2 of 2 commands failed" in peer("logs").err
+
+
+def test_output_folder_exists_only_if_it_exists_at_home(peer: Peer) -> None:
+    (peer.folder / "in").mkdir()
+    (peer.folder / "in/a.txt").write_text("b\na\n")
+    script = 'sort "$1" | gzip > "$2"'
+    words = "submit", "--each", "in/*.txt", "--", "sh", "-c", script, "_", "{}", "out/{/}.gz"
+    assert peer(*words).status == 1
+    (peer.folder / "out").mkdir()
+    runs(peer(*words), "")
+    assert gzip.decompress((peer.folder / "out/a.txt.gz").read_bytes()) == b"a\nb\n"
+
+
+def test_command_runs_on_a_machine_with_fewer_slots_than_it_asks_for(peer: Peer) -> None:
+    runs(peer("submit", "--cpus", "8", "--", "echo", "ran"), "ran\n")
+
+
 def test_each_attempt_sees_its_inputs_as_submitted(peer: Peer, tmp_path: Path) -> None:
     for name in ("a.txt", "b.txt", "log"):
         (peer.folder / name).write_text("old\n")
