@@ -151,6 +151,9 @@ def explain(
     if elsewhere > 0:
         claims = lead.scheduler.claims
         peers = [peer for peer in claims.peers() if claims.total(peer) and peer not in installing]
+        if lead.helpers is not None:
+            # A machine is granted tasks before it has found out whether it can run the job.
+            peers = list(filter(lead.helpers.is_set_up, peers))
         if peers and lead.helpers is not None and all(map(lead.helpers.has_no_room, peers)):
             where = f"waiting for room on {some(peers, names)}"
             add("queued", elsewhere, f"is {where}", f"are {where}")

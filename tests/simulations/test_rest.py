@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from contextlib import asynccontextmanager
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ import trio
 from grid.peer.rest import departure
 from grid.platform.activity import Activity
 from grid.protocol.job import JobId
+from grid.worker.workspace import open_workspace
 from simulations.doubles import children
 from simulations.doubles.sources import here
 from simulations.scenario import Job
@@ -251,5 +253,46 @@ def test_borrowed_machine_keeps_no_slot_free_for_a_job_whose_tasks_are_too_long(
         assert not slots(borrowed).busy
         assert not bid.is_open(trio.current_time())
         await story.finishes(laptop)
+
+    play(plot, 2)
+
+
+async def explained(story, leader):
+    return [each["text"] for each in (await story.ask(leader, "explain"))["reasons"]]
+
+
+def test_tasks_that_a_paused_helper_finishes_are_not_called_waiting(monkeypatch):
+    long_job(monkeypatch, 8, 60.0)
+
+    async def plot(story, leader, helper):
+        await story.detach()
+        await trio.sleep(2)
+        await helper.ask("pause", {"finish": True})
+        await trio.sleep(2)
+        assert f"2 tasks are running or queued on {helper.name}" in await explained(story, leader)
+
+    play(plot, 2)
+
+
+def test_machine_that_cannot_run_the_job_is_never_said_to_have_its_tasks(monkeypatch):
+    long_job(monkeypatch, 8, 60.0)
+
+    @asynccontextmanager
+    async def slowly(*arguments, **options):
+        await trio.sleep(1)
+        async with open_workspace(*arguments, **options) as workspace:
+            yield workspace
+
+    monkeypatch.setattr("grid.worker.stealing.helper.open_workspace", slowly)
+
+    async def plot(story, leader, helper):
+        helper.fails_at = "workspace"
+        await story.detach()
+        told = set()
+        for _ in range(20):
+            told.update(await explained(story, leader))
+            await trio.sleep(0.2)
+        assert any("can't run the job" in text for text in told)
+        assert not [text for text in told if text.endswith(f" on {helper.name}")]
 
     play(plot, 2)

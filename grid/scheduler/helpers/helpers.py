@@ -215,8 +215,11 @@ class Helpers:
         return peer in self._known and peer not in self.reasons
 
     def has_no_room(self, peer: PeerId) -> bool:
-        """Return True if a peer's last heartbeat says that all its tasks of the job are queued."""
-        return peer in self._known and self._known[peer][0] == 0
+        """Return True if a peer's last heartbeat says that all its tasks of the job are queued.
+
+        A machine that rests reports no slots either, but it keeps only tasks that are running.
+        """
+        return peer in self._known and self._known[peer][0] == 0 and peer not in self.resting
 
     async def steal(self, thief: PeerId, steal: Steal) -> Message:
         """Answer a peer's request for tasks with a `Give` or a `Nothing`.
