@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import getpass
 import sys
+import time
 from pathlib import Path
 from typing import Annotated
 
@@ -30,6 +31,7 @@ from cli.peer_process.join_options import (
     checked_hours,
     checked_invite,
     checked_keep,
+    checked_memory,
     checked_name,
     checked_relay_rate,
     checked_shares,
@@ -38,6 +40,7 @@ from cli.peer_process.join_options import (
 )
 from cli.peer_process.migrating import open_migrated
 from grid.peer.home import JoinOptions, parse_remote, parse_size
+from grid.peer.rest.times import in_words
 from grid.transport.codes.code import resembles_code
 
 
@@ -269,7 +272,7 @@ def join(
         processes=processes,
         scratch_bytes=parse_size(scratch) if scratch else None,
         storage_bytes=checked_size_or_zero(storage),
-        memory_bytes=parse_size(memory) if memory else None,
+        memory_bytes=checked_memory(memory, refuses=False) if memory else None,
         keep_s=None if keep is None else checked_keep(keep),
         tags=tuple(tag) if tag else None,
         gpus=checked_gpus(gpus),
@@ -326,9 +329,10 @@ def join(
             " in the background, and again after each reboot. Stop it: grid leave",
         )
     elif detach:
+        until = f" until {in_words(options.until_s, time.time())}" if options.until_s else ""
         background.report_started(
             background.detach(place, options),
-            f" in the background (log: {place.log}). Stop it: grid leave",
+            f" in the background{until} (log: {place.log}). Stop it: grid leave",
         )
     else:
         foreground.run_peer(place, options, invites=not as_service)

@@ -6,6 +6,8 @@ what it offers, and neither does one that isn't reachable. Its cells then hold a
 
 from __future__ import annotations
 
+import json
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -26,7 +28,7 @@ def columns(
     found = {
         "memory": [_size(int(peer.get("memory_bytes") or 0)) for peer in peers],
         "gpus": [_gpus(peer, models) for peer in peers],
-        "tags": [",".join(map(str, peer.get("tags") or ())) for peer in peers],
+        "tags": [",".join(map(quoted_tag, peer.get("tags") or ())) for peer in peers],
     }
     return {
         title: [
@@ -36,6 +38,11 @@ def columns(
         for title, cells in found.items()
         if any(cells)
     }
+
+
+def quoted_tag(tag: str) -> str:
+    """Return a tag, in quotes if it could be mistaken for several."""
+    return json.dumps(tag, ensure_ascii=False) if re.search(r'[,\s"]', tag) else tag
 
 
 def _is_unknown(peer: Mapping[str, Any]) -> bool:

@@ -37,6 +37,7 @@ from cli.display.text import (
     table,
     wrap_line,
 )
+from grid.peer.rest.times import in_words
 
 WIDE = 110
 """On a terminal with at least this many columns, ids, owners and addresses are shown too."""
@@ -450,6 +451,7 @@ def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
     The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
     """
     text, style = _condition(peer, jobs)
+    text = "; ".join(filter(None, [text, _departure(peer)]))
     if not peer.get("update"):
         return text, style
     return "; ".join(filter(None, ["update it", text])), "red" if style == "red" else "yellow"
@@ -459,7 +461,15 @@ def _whole_note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> s
     update = f"update it: {peer['update']}" if peer.get("update") else ""
     relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.get("link") == "relayed" else ""
     condition = peer.get("unreachable_because") or _condition(peer, jobs)[0]
-    return "; ".join(filter(None, [relayed, condition, update]))
+    return "; ".join(filter(None, [relayed, condition, _departure(peer), update]))
+
+
+def _departure(peer: Mapping[str, Any]) -> str:
+    """Return a remark on when a borrowed machine leaves, unless its reason for resting says so."""
+    if not peer.get("until_s"):
+        return ""
+    text = f"leaves by {in_words(peer['until_s'], time.time())}"
+    return "" if text in str(peer.get("idle_because")) else text
 
 
 def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:

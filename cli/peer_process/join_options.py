@@ -8,6 +8,8 @@ from __future__ import annotations
 import time
 from datetime import UTC, datetime
 
+from cli.display.console import console
+from cli.display.text import format_size
 from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
@@ -20,10 +22,13 @@ from grid.peer.home import (
     parse_size,
 )
 from grid.peer.rest.times import parse_end, parse_hours
+from grid.platform.capacity import physical_bytes
 from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
 
 RELAY_BYTES_PER_S_MIN = 64 << 10
 """The lowest limit on relayed traffic. A lower one cuts the relayed machines off."""
+MEMORY_BYTES_MIN = 16 << 20
+"""The lowest useful value of `--memory`. An idle worker uses nearly this much."""
 ADVERTISED_MAX = 4
 """The limit on advertised addresses. It leaves room for the machine's own in the list that a peer
 offers to others.
@@ -79,6 +84,26 @@ def checked_advertised(texts: list[str]) -> tuple[str, ...]:
 
 def checked_size_or_zero(text: str | None) -> int | None:
     return 0 if text == "0" else parse_size(text) if text else None
+
+
+def checked_memory(text: str, *, refuses: bool) -> int:
+    """Parse `--memory`, and warn if the size is more than the machine has.
+
+    A size that is too small for any task is an error if `refuses` is true, and otherwise a warning.
+    """
+    size = parse_size(text)
+    if size < MEMORY_BYTES_MIN:
+        problem = (
+            f"--memory {text} is {format_size(size)}, and tasks need at least "
+            f"{MEMORY_BYTES_MIN >> 20}M. For gigabytes, write a size such as 8G"
+        )
+        if refuses:
+            raise UsageError(problem, "")
+        console.say(f"warning: {problem}", "yellow")
+    elif size > (total := physical_bytes()):
+        problem = f"--memory {text} is more than the {format_size(total)} that this machine has"
+        console.say(f"warning: {problem}", "yellow")
+    return size
 
 
 def checked_relay_rate(text: str | None) -> int | None:

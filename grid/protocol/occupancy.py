@@ -72,6 +72,8 @@ class Occupancy(codec.Struct, frozen=True):
     """False if the machine may offer more than is listed. Either its release tells only its slots,
     or its tags exceed the limits.
     """
+    until_s: codec.Time | None = None
+    """The time by which a borrowed machine leaves."""
 
     @property
     def offer(self) -> Resources:

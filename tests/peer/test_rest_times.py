@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 
 from grid.peer.home import ConfigError
-from grid.peer.rest.times import parse_end, parse_hours
+from grid.peer.rest.times import in_words, parse_end, parse_hours
 
 
 def at(hour, minute=0, day=15):
@@ -58,3 +58,11 @@ def test_an_end_is_a_duration_the_next_such_time_of_day_or_a_date(text, end_s):
 def test_a_wrong_end_is_refused(text, problem):
     with pytest.raises(ConfigError, match=problem):
         parse_end(text, at(12), "--until")
+
+
+@pytest.mark.parametrize(
+    ("end_s", "text"),
+    [(at(23), "23:00"), (at(11, day=16), "11:00 tomorrow"), (at(0, day=17), "2030-01-17 00:00")],
+)
+def test_a_time_names_its_day_unless_that_is_today(end_s, text):
+    assert in_words(end_s, at(11, 17)) == text

@@ -12,10 +12,12 @@ import msgspec
 import typer
 
 from cli.display.console import console
+from cli.display.offers import quoted_tag
 from cli.display.text import clean, format_size, plural
 from cli.options import Debug, Json
+from cli.peer_process.join_options import checked_memory
 from grid.ipc.control_client import Client, ControlError, NoPeer
-from grid.peer.home import Home, JoinOptions, parse_size
+from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import SLOTS_MAX, Change, describe
 
 
@@ -57,10 +59,11 @@ def set_(
     """Change this machine's slots, memory, GPUs or tags, without a restart.
 
     Running tasks continue, and the values are saved. Without options, it shows the current values.
+    Other settings, such as --hours and --when-idle, are options of grid join.
     """
     change = Change(
         slots,
-        None if memory is None else 0 if memory == "all" else parse_size(memory),
+        None if memory is None else 0 if memory == "all" else checked_memory(memory, refuses=True),
         gpus,
         tuple(tag) if tag else None,
         tuple(add_tag or ()),
@@ -81,7 +84,7 @@ def set_(
         "slots": str(found["slots"] or "0 (this machine runs no tasks)"),
         "memory": format_size(found["memory_bytes"]) if found["memory_bytes"] else "all",
         "gpus": ",".join(found["gpus"]) or "none",
-        "tags": " ".join(found["tags"]) or "none",
+        "tags": " ".join(map(quoted_tag, found["tags"])) or "none",
     }
     console.lines([[(f"{name:8}", "dim"), (clean(text), "")] for name, text in values.items()])
     if not found["running"]:

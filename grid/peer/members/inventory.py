@@ -111,6 +111,7 @@ class Inventory:
             rests_because[:TEXT_CHARS_MAX],
             is_shared=self._profile.runs() != "own",
             is_whole=len(tags) == len(slots.tags),
+            until_s=self._profile.options.until_s,
         )
 
     # ---- the whole grid ----
@@ -240,7 +241,7 @@ class Inventory:
 def status_keys(account: Occupancy | None) -> dict[str, Any]:
     """Return the keys about resources in a machine's row of `grid status --json`."""
     if account is None or not (account.is_whole or account.tags):
-        return dict.fromkeys(("tags", "memory_bytes", "gpus", "gpus_busy"))
+        return dict.fromkeys(("tags", "memory_bytes", "gpus", "gpus_busy", "until_s"))
     return {
         "tags": [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)],
         "memory_bytes": account.memory_bytes,
@@ -249,6 +250,7 @@ def status_keys(account: Occupancy | None) -> dict[str, Any]:
             for each in account.gpus
         ],
         "gpus_busy": round(sum((each.gpus for each in account.holders), 0.0), 6),
+        "until_s": account.until_s,
     }
 
 

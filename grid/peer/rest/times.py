@@ -79,9 +79,10 @@ def parse_end(text: str, now_s: float, what: str) -> float:
 
 
 def in_words(wall_s: float, now_s: float) -> str:
-    """Return a Unix time as a local time of day, with its date if it is a day or more ahead."""
-    form = "%H:%M" if wall_s - now_s < 60 * DAY_MINUTES else "%Y-%m-%d %H:%M"
-    return time.strftime(form, time.localtime(wall_s))
+    """Return a Unix time as a local time of day, with its day unless that is today."""
+    then = datetime.fromtimestamp(wall_s)
+    days = (then.date() - datetime.fromtimestamp(now_s).date()).days
+    return then.strftime({0: "%H:%M", 1: "%H:%M tomorrow"}.get(days, "%Y-%m-%d %H:%M"))
 
 
 def _minute(text: str) -> int | None:

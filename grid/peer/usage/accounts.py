@@ -203,8 +203,10 @@ def _by_owner(ledgers: Iterable[Ledger]) -> list[dict[str, Any]]:
     """Return a row for each owner who has given or used anything, with the heaviest user first."""
     rows: dict[bytes, dict[str, Any]] = {}
     names: dict[bytes, str] = {}
+    machines: dict[bytes, set[str]] = {}
     for ledger in ledgers:
         names |= dict(ledger.names)
+        machines.setdefault(ledger.owner, set()).add(ledger.name or ledger.machine.hex()[:8])
         for entry in ledger.entries:
             for owner, side in ((ledger.owner, "given"), (entry.owner, "used")):
                 row = rows.setdefault(
@@ -213,6 +215,8 @@ def _by_owner(ledgers: Iterable[Ledger]) -> list[dict[str, Any]]:
                 row[side]["core_hours"] += entry.core_s / HOUR_S
                 row[side]["gpu_hours"] += entry.gpu_s / HOUR_S
     return [
-        {"owner": owner.hex(), "owner_name": names.get(owner, "")} | rows[owner]
+        {"owner": owner.hex(), "owner_name": names.get(owner, "")}
+        | rows[owner]
+        | {"machines": sorted(machines.get(owner, ()))}
         for owner in sorted(rows, key=lambda owner: (-rows[owner]["used"]["core_hours"], owner))
     ]

@@ -77,3 +77,18 @@ def test_wrong_time_is_one_line_and_starts_nothing(grid: Grid, words):
     assert (done.status, done.err) == (2, f"{done.error}\n")
     assert words[1] in done.error
     assert not peer.home.exists()
+
+
+def test_join_and_status_say_when_a_borrowed_machine_leaves(grid: Grid):
+    peer = grid.home()
+    words = "--until", "2050-01-31T17:30", "--memory", "8", "--tag", "a,b", "--tag", "c"
+    try:
+        done = peer("join", "-d", "--listen", "127.0.0.1:0", "--no-discovery", *words)
+        assert done.status == 0, done.err
+        assert "in the background until 2050-01-31 17:30" in done.err
+        assert "warning: --memory 8 is 8 B" in done.err
+        status = peer("status").out
+        assert "leaves by 2050-01-31 17:30" in status
+        assert '"a,b",c' in status
+    finally:
+        peer("leave")

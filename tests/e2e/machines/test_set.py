@@ -59,3 +59,14 @@ def test_waiting_job_gets_slots_and_memory_without_a_restart(grid, tmp_path):
     assert header.split()[:3] == ["OWNER", "CORE-HOURS", "GIVEN"]
     assert row.split()[1] == row.split()[2] != "0.00"
     assert "has no unit" in machine("usage", "--since", "30").error
+
+
+def test_useless_memory_is_refused_and_excessive_memory_gets_a_warning(grid):
+    machine = grid.home()
+    done = machine("set", "--memory", "8")
+    assert (done.status, done.err) == (2, f"{done.error}\n")
+    assert "8G" in done.error
+    assert not machine.home.exists()
+    done = machine("set", "--memory", "999T", "--add-tag", "a,b", "--add-tag", "c")
+    assert "warning: --memory 999T is more than" in done.err
+    assert done.out.splitlines()[-1].split() == ["tags", '"a,b"', "c"]
