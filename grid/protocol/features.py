@@ -54,13 +54,13 @@ USAGE: Final = "usage"
 """The peer counts the work that it does, and answers `UsageWanted` and `KeepUsage`."""
 
 ABILITIES: Final[dict[str, str]] = {
-    COMMANDS: "run shell commands",
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
     NEEDS: "take part in jobs that need newer features",
     FORMAT_1: "run jobs that were started by the first release (Git commit 19180a6)",
     REST: "tell which machines are resting or about to leave",
     PATHS: "be reached through a relay, or act as one",
+    COMMANDS: "run shell commands",
     GPUS: "take part in jobs that ask for a number of GPUs",
     DESCRIBE: "describe its resources",
     USAGE: "count its hours for `grid usage`",

@@ -238,6 +238,10 @@ def run(folder: Path, count: int, seed: int, only: str = "") -> tuple[dict[str, 
         for name, share in SHARES.items():
             if only in name:
                 trio.run(attack, name, round(count * share))
+            if name == "control":
+                # Some random commands are valid, and rightly stop the machine from working.
+                peer("resume")
+                peer("set", "--slots", "1", "--memory", "all")
         figures |= {"growth_mib": _peak_mib(peer) - before_mib, "refused": peer.status()["refused"]}
         peer("cancel", running)
         peer.script(JOB)
