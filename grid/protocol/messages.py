@@ -173,16 +173,15 @@ class Steal(Message, tag=10, frozen=True):
     """The memory that the sender's tasks may use together, or 0 for no limit."""
     gpus: Gpus = 0.0
     """The number of GPUs that the sender's machine offers."""
+    free_gpus: Gpus = 0.0
+    """The most GPUs that a task could get there at once."""
+    free_memory_bytes: int | None = None
+    """The memory that no task there has taken, or None if it is unlimited or unknown."""
 
-    @classmethod
-    def of(
-        cls, job: bytes, epoch: int, offer: Resources, known_stages: Ranges = (), bare: bool = False
-    ) -> Steal:
-        """Return a request for tasks that fit `offer`, and that fill `offer.cpus` slots."""
-        tags = tuple(sorted(offer.tags))
-        return cls(
-            job, epoch, offer.cpus, tags, known_stages, (), bare, offer.memory_bytes, offer.gpus
-        )
+    def can_start(self, needs: Resources) -> bool:
+        """Return True if a task with these needs could start on the sender's machine at once."""
+        has_memory = self.free_memory_bytes is None or needs.memory_bytes <= self.free_memory_bytes
+        return has_memory and needs.cpus <= self.slots and needs.gpus <= self.free_gpus
 
     @property
     def offer(self) -> Resources:

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final, ParamSpec, Protocol
 import trio
 
 from grid.platform import capacity
+from grid.protocol.messages import Ranges, Steal
 from grid.protocol.resources import Resources
 from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing.bids import Bid
@@ -168,6 +169,38 @@ class Slots:
     def open_to(self, party: Party) -> int:
         """Return the number of free slots that a job could fill if it had more tasks here."""
         return 0 if self.draining else self.spare + self._promised.get(party, 0)
+
+    def request(
+        self, job: bytes, epoch: int, slots: int, known_stages: Ranges = (), bare: bool = False
+    ) -> Steal:
+        """Return the request with which this machine asks another for tasks to fill `slots`."""
+        return Steal(
+            job,
+            epoch,
+            slots,
+            tuple(sorted(self.tags)),
+            known_stages,
+            bare=bare,
+            memory_bytes=self.memory_bytes,
+            gpus=len(self.gpus.devices),
+            free_gpus=self.gpus.room,
+            free_memory_bytes=self._free_memory_bytes(),
+        )
+
+    def is_saving_for(self, needs: Resources) -> bool:
+        """Return True if a task with these needs waits here for more than a single slot."""
+        if self.draining or not self.total or not self.offer.covers(needs):
+            return False
+        free_bytes = self._free_memory_bytes()
+        return (
+            (self._is_holding_back and needs.cpus > self.free)
+            or needs.gpus > self.gpus.room
+            or (free_bytes is not None and needs.memory_bytes > free_bytes)
+        )
+
+    def _free_memory_bytes(self) -> int | None:
+        used = sum(runner.in_use.memory_bytes for runner in self.runners)
+        return max(0, self.memory_bytes - used) if self.memory_bytes else None
 
     def rest(self, because: str, lets_tasks_finish: bool = False) -> None:
         """Stop starting tasks for this reason, or start again if the reason is "".

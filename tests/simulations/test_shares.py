@@ -3,6 +3,8 @@
 import pytest
 import trio
 
+from grid.protocol.resources import Resources
+from grid.worker.stealing.intake import GrantIntake
 from simulations import programs, scenario, world
 from simulations.experiments import shares
 from simulations.scenario import Job
@@ -35,7 +37,8 @@ def durations(jobs, prepare, monkeypatch, peers=3):
             for host in self.hosts:
                 await host.stop()
 
-    report = world.run(scenario.Scenario("busy", "", peers, 2, followers=1), 1, make=Busy)
+    busy = scenario.Scenario("busy", "", peers, 2, followers=1, job=tuple(jobs))
+    report = world.run(busy, 1, make=Busy)
     assert report.violations == []
     return took[0]
 
@@ -62,3 +65,25 @@ def test_verified_job_waits_for_checkers_that_are_busy_with_long_tasks(monkeypat
         Job("sums", 4, 0.1, 3, 2, verify="quorum:2", alone_after_s=1),
     ]
     assert 30 < durations(jobs, one_slot_stays_free, monkeypatch) < 60
+
+
+@pytest.mark.parametrize("needs", [{"cpus": 2}, {"gpus": 2}])
+def test_last_large_task_does_not_wander_between_busy_machines(monkeypatch, needs):
+    def with_gpus(slots):
+        for each in slots:
+            each.gpus.devices = ("0", "1")
+            each.total = 4 if "gpus" in needs else 2
+
+    taken, accept = [], GrantIntake.accept
+
+    async def counted(intake, granter, give):
+        grant, works = await accept(intake, granter, give)
+        known = intake._runner.store.stages
+        taken.extend(work for work in works if known[work.stage].needs == Resources(**needs))
+        return grant, works
+
+    monkeypatch.setattr(GrantIntake, "accept", counted)
+    gpus = 1 if "gpus" in needs else 0
+    jobs = [Job("sums", 100, 5.0 + number, 0.5, 0, gpus=gpus) for number in range(2)]
+    assert durations([*jobs, Job("sums", 1, 1.0, 9, 2, **needs)], with_gpus, monkeypatch) < 30
+    assert len(taken) <= 1

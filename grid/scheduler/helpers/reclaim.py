@@ -23,7 +23,7 @@ from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError
-from grid.protocol.messages import Give, GrantTaken, Message, Steal
+from grid.protocol.messages import Give, GrantTaken, Message
 from grid.protocol.signed import check_grant
 from grid.scheduler.tasks.dispatcher import Dispatcher
 from grid.transport.errors import TransportError
@@ -108,8 +108,8 @@ class Reclaimer:
         for victim in self._busiest(me)[:1]:
             stages = ((0, self._scheduler.ledger.next_stage),)
             slots = self._scheduler.runner.slots
-            offer = slots.offer._replace(cpus=slots.open_to(self._bid.party))
-            steal = Steal.of(self._scheduler.job, self._epoch, offer, stages, bare=True)
+            wanted = slots.open_to(self._bid.party)
+            steal = slots.request(self._scheduler.job, self._epoch, wanted, stages, bare=True)
             try:
                 answer = await self._request(victim, steal, limits.STEAL_TIMEOUT_S)
                 return isinstance(answer, Give) and self._take(victim, answer)

@@ -76,6 +76,12 @@ class Gpus:
         """Return True if all devices of the lease are still offered."""
         return all(device in self.devices for device in lease.devices)
 
+    @property
+    def room(self) -> float:
+        """The most GPUs that one task could get now, or once idle workers have exited."""
+        left = [1.0 - load for load in self._loads(self._in_use()).values()]
+        return left.count(1.0) or max([0.0, *left])
+
     def has_room(self, amount: float) -> bool:
         """Return True if `amount` GPUs are free, or will be once idle workers have exited."""
         return bool(self._find(amount, self._in_use()))
@@ -111,11 +117,15 @@ class Gpus:
 
         A part goes to the fullest device on which it fits, which keeps whole devices free.
         """
-        loads = {
-            device: sum(min(1.0, lease.amount) for lease in leases if device in lease.devices)
-            for device in self.devices
-        }
+        loads = self._loads(leases)
         fitting = [each for each, load in loads.items() if load + min(1.0, amount) <= 1 + ROUNDING]
         fitting.sort(key=lambda device: -loads[device])
         count = math.ceil(amount)
         return tuple(fitting[:count]) if len(fitting) >= count else ()
+
+    def _loads(self, leases: list[Lease]) -> dict[str, float]:
+        """Return the part of each device that `leases` take."""
+        return {
+            device: sum(min(1.0, lease.amount) for lease in leases if device in lease.devices)
+            for device in self.devices
+        }

@@ -225,6 +225,11 @@ class Granter:
                 return None
             if trio.current_time() < known.stays_until_s:
                 return None
+            # Resources are saved for a large task only while it stays in one queue. If the last one
+            # went to every machine that frees a slot, it might never start.
+            is_last = runner.queue.count(stage) == 1 and not steal.can_start(known.needs)
+            if is_last and runner.slots.is_saving_for(known.needs):
+                return None
             return (
                 known.pace.per_task_s or 0.0
                 if self._declared(stage) or _knows(steal, stage)

@@ -64,7 +64,6 @@ from grid.protocol.messages import (
     Message,
     Needs,
     Nothing,
-    Steal,
     decode,
     encode,
 )
@@ -422,8 +421,7 @@ class Helper:
         if helped is not None and helped.remote is not None:
             steal = helped.remote.ask(ask.slots)
         else:
-            offer = self._services.slots.offer._replace(cpus=ask.slots)
-            steal = Steal.of(ask.job, entry.announcement.epoch, offer)
+            steal = self._services.slots.request(ask.job, entry.announcement.epoch, ask.slots)
         answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks that need features which this peer lacks. Such a

@@ -194,8 +194,7 @@ class RemoteScheduler:
     def ask(self, slots: int) -> Steal:
         """Build a request for tasks to fill `slots` slots. A slot normally runs one task."""
         known = RangeSet((stage, stage + 1) for stage in self.intake.declarations)
-        offer = self.runner.slots.offer._replace(cpus=slots)
-        return Steal.of(self.job, self.epoch, offer, tuple(known)[:64])
+        return self.runner.slots.request(self.job, self.epoch, slots, tuple(known)[:64])
 
     async def take(self, granter: PeerId, give: Give) -> int:
         """Queue the tasks of a grant, acknowledge it, and return the number of tasks in it.
