@@ -309,9 +309,7 @@ class TaskRunner:
         elif demand.promised >= supervisor.starting[kind]:
             if self.blocked >= limits.WORKERS_BLOCKED_MAX:
                 return False
-            if not supervisor.start_worker(kind):
-                # Idle workers have yet to give up the GPUs. One slot is enough for the meantime.
-                demand.tasks = 0
+            demand.awaits_exits = not supervisor.start_worker(kind)
         demand.promised += 1
         return True
 

@@ -275,7 +275,10 @@ class Slots:
             for name, turns in self._turns.items():
                 if amount := cpus if name == "cpus" else getattr(demand.needs, name):
                     turns.took(party, amount)
-            if demand.promised >= demand.tasks:
+            if demand.awaits_exits:
+                # Some of its GPUs may be free already, and no other task may take those meanwhile.
+                waiting = [each for each in waiting if not each.needs.gpus]
+            elif demand.promised >= demand.tasks:
                 waiting.remove(demand)
         self.meter.read(now_s, in_use)
         # A worker that always has its next batch queued never frees its slot, so workers may queue

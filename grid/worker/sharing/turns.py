@@ -58,6 +58,8 @@ class Demand:
     tasks: int
     promised: int = 0
     """The number of these tasks for which resources are kept free until they are ready to start."""
+    awaits_exits: bool = False
+    """True if the next task has won its GPUs, but idle workers have yet to exit and free them."""
 
 
 class _Rivals:

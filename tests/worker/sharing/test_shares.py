@@ -236,3 +236,13 @@ async def test_bid_that_gets_no_answer_holds_its_slots_only_briefly(machine, aut
     assert (ann.runner.busy, machine.slots.open_to(party)) == (2, 2)
     await trio.sleep(HOLD_S_MAX)
     assert (ann.runner.busy, machine.slots.open_to(party)) == (4, 0)
+
+
+async def test_free_gpu_is_kept_while_the_other_one_is_being_vacated(machine, autojump_clock):
+    machine.slots.gpus.devices = ("0", "1")
+    machine.job("ann", 1.0, gpus=1)
+    machine.job("ann", 1.3, gpus=1)
+    await trio.sleep(2)
+    large = machine.job("bob", tasks=1, gpus=2)
+    await trio.sleep(10)
+    assert large.done == 1
