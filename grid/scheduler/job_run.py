@@ -188,6 +188,10 @@ class JobRun:
         self._connect = connect
         self._scope = trio.CancelScope()
         self._ending: _Ending | None = None
+        self._last_progress: dict[str, Any] | None = None
+        """The stages and tallies as the log's last event has them. The scheduler may still remove
+        checkpointed stages afterwards, but all machines must describe an ended job alike.
+        """
         self._final_scope = trio.CancelScope()
         """The shielded scope in which the files and the outcome are stored. Only `abandon` cancels
         it.
@@ -343,6 +347,8 @@ class JobRun:
                 if self.copies is not None and outcome.files:
                     files = {bytes(file.blob.id): file.blob.size for file in outcome.files}
                     await self.copies.durable(files, self.replica.voters, OUTCOME_COPIES_S)
+                if self.scheduler is not None:
+                    self._last_progress = progress_of(self.scheduler)
                 with contextlib.suppress(NotLeadingError):
                     await recorder.end(pack_outcome(outcome), pack_shown(self.describe()))
                     await self.ended.wait()
@@ -707,6 +713,7 @@ class JobRun:
             }
             known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
-            known |= progress_of(self.scheduler, stages_max)
+            last = self._last_progress if stages_max is None else None
+            known |= last or progress_of(self.scheduler, stages_max)
             known["verify"] = self.scheduler.gate.describe()
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)
