@@ -91,6 +91,13 @@ def open_client() -> tuple[Home, Client]:
     return home, Client.open(home.path)
 
 
+def call_peer(method: str, **params: Any) -> Any:
+    """Send one request to this machine's peer, and return its answer. Raises as `open_client`."""
+    _home, client = open_client()
+    with client:
+        return client.call(method, **params)
+
+
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:
     """Return the full id of the job that `text` names: a name, a prefix of an id, or "last".
 

@@ -18,7 +18,7 @@ from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, format_duration, listed, plural, short, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, call_peer
 from grid.ipc.control_client import Client, NoPeer
 from grid.peer.home import ConfigError, Home, parse_duration
 
@@ -106,7 +106,7 @@ def invite(
     asked_s = parse_duration(expires)
     expires_s = float(min(max(int(asked_s), 1), INVITE_LIFETIME_S_MAX))
     terms = {"uses": min(uses, USES_MAX), "expires_s": expires_s, "role": role.value}
-    text = _call("invite", **terms, same_owner=same_owner)["invite"]
+    text = call_peer("invite", **terms, same_owner=same_owner)["invite"]
     if uses > USES_MAX:
         console.say(
             f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. "
@@ -144,14 +144,8 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
     offer_code(role.value, same_owner, min(asked_s, CODE_LIFETIME_S))
 
 
-def _call(method: str, **params: Any) -> Any:
-    _home, client = open_client()
-    with client:
-        return client.call(method, **params)
-
-
 def _list_invites() -> None:
-    found = _call("invites")
+    found = call_peer("invites")
     rows = [
         [
             short(each["id"]),
@@ -185,7 +179,7 @@ def _revoke_invite(text: str) -> None:
             "key": whole.key.public.hex(),
             "terms": whole.terms.hex(),
         }
-    done = _call("revoke_invite", **params)
+    done = call_peer("revoke_invite", **params)
     if console.json:
         console.record(done)
         return
@@ -222,7 +216,7 @@ def revoke(
     Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
-    done = _call("revoke", **params, ask=not json and sys.stdin.isatty())
+    done = call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
     # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
     # revoked yet, and the user must confirm first.
     if "told" not in done:
@@ -232,7 +226,7 @@ def revoke(
             f"{_machines(done['revoked'][1:])}"
         )
         typer.confirm("Revoke them all?", abort=True, err=True)
-        done = _call("revoke", **params)
+        done = call_peer("revoke", **params)
     if json:
         console.record(done)
         return

@@ -6,13 +6,13 @@ A paused machine stays in its grid, and keeps its copies of jobs and files.
 from __future__ import annotations
 
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from cli.display.console import console
 from cli.display.text import plural
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, call_peer
 from grid.peer.rest.times import in_words, parse_end
 
 
@@ -36,7 +36,7 @@ def pause(
     The machine stays in the grid, and keeps its copies of jobs and files.
     """
     until_s = None if until is None else parse_end(until, time.time(), "the pause's end")
-    found = _call("pause", until_s=until_s, finish=finish)
+    found = call_peer("pause", until_s=until_s, finish=finish)
     if json:
         console.record(found)
         return
@@ -47,16 +47,10 @@ def pause(
 
 def resume(json: Json = False, debug: Debug = False) -> None:
     """End a pause, so that this machine runs tasks again."""
-    found = _call("resume")
+    found = call_peer("resume")
     if json:
         console.record(found)
     elif found["rests_because"]:
         console.say(f"This machine is not paused, but it rests: {found['rests_because']}")
     else:
         console.say("This machine is not paused any more")
-
-
-def _call(method: str, **params: Any) -> Any:
-    _home, client = open_client()
-    with client:
-        return client.call(method, **params)
