@@ -17,6 +17,8 @@ from tests.e2e.survival.jobs import Watched, grow, submit
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 DEATHS = 3
+REPLICAS = 2 * DEATHS + 1
+"""A majority outlives the deaths, even if they come too quickly for the dead to be replaced."""
 SCRIPT = """
 import os
 import grid
@@ -42,8 +44,9 @@ def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
     """Each leader dies early in a part of the loop. A gate ends the part, so the job can't end."""
     part = count // DEATHS
     with Grid(tmp_path) as grid:
-        peers = grow(grid, 5)
-        job = submit(peers[0], peers, GATE + SCRIPT.format(count=count, part=part))
+        peers = grow(grid, REPLICAS)
+        script = GATE + SCRIPT.format(count=count, part=part)
+        job = submit(peers[0], peers, script, "--replicas", str(REPLICAS))
         shown = ""
         for death in range(DEATHS):
             job.gate.open(death)
