@@ -96,6 +96,10 @@ class Submission:
     """
     needs: list[str] = dataclasses.field(default_factory=list)
     """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
+    wheels: list[str] = dataclasses.field(default_factory=list)
+    """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
+    `lock` lists its hash.
+    """
 
 
 def pack(

@@ -53,6 +53,9 @@ REST: Final = "rest"
 USAGE: Final = "usage"
 """The peer counts the work that it does, and answers `UsageWanted` and `KeepUsage`."""
 
+WHEELS: Final = "wheels"
+"""The peer installs the wheels that travel with a job (see `JobSpec.wheels`)."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -64,6 +67,7 @@ ABILITIES: Final[dict[str, str]] = {
     GPUS: "take part in jobs that ask for a number of GPUs",
     DESCRIBE: "describe its resources",
     USAGE: "count its hours for `grid usage`",
+    WHEELS: "install packages that travel with a job",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

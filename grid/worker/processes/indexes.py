@@ -1,0 +1,131 @@
+"""Finds out which package indexes this machine is configured to use.
+
+uv reads its own settings, and ignores pip's. Many machines have only pip's, however, and their
+owners expect a company's index to be used. This module therefore translates pip's settings into
+uv's environment variables if uv has no index of its own.
+
+Only the machine's own settings are read, and never those of a job or a project. The URLs may
+contain passwords, so they must not be logged, stored or sent without `without_credentials`.
+"""
+
+from __future__ import annotations
+
+import configparser
+import contextlib
+import hashlib
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import platformdirs
+
+PYPI: Final = "https://pypi.org/simple"
+ASK_S_MAX: Final = 60.0
+"""The time limit for asking uv about its settings. uv makes no request to answer that."""
+
+
+@dataclass(frozen=True)
+class Indexes:
+    """The package indexes of a machine."""
+
+    default: str = PYPI
+    """The URL of the index that takes the place of PyPI, or "" if indexes are switched off."""
+    extra: tuple[str, ...] = ()
+    """The URLs of the other indexes and folders of wheels that uv's own settings name."""
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """The environment variables that make uv use pip's default index. They may be empty."""
+    pip_extra: tuple[str, ...] = ()
+    """The URLs in pip's `extra-index-url`. They are not part of `variables`."""
+
+    def fingerprint(self, env: Mapping[str, str]) -> str:
+        """Return a hash of the default index, and of the credentials for indexes in `env`.
+
+        Two processes of one user get the same packages from their default index if their
+        fingerprints are equal.
+        """
+        names = sorted(
+            name for name in env if re.fullmatch(r"UV_INDEX_.+_(USERNAME|PASSWORD)", name)
+        )
+        text = "\0".join((self.default, *(f"{name}={env[name]}" for name in names)))
+        return hashlib.sha256(os.fsencode(text)).hexdigest()
+
+
+def configured(uv: str, env: Mapping[str, str]) -> Indexes:
+    """Return the indexes that the program `uv` should use under the environment variables `env`.
+
+    This blocks while uv runs. If uv can't read its settings, the defaults are returned, and the
+    next real run of uv reports the problem.
+    """
+    command = [uv, "pip", "compile", "--quiet", "--no-header", "--offline", "--python"]
+    command += [sys.executable, "--emit-index-url", "--emit-find-links", "-"]
+    try:
+        done = subprocess.run(
+            command,
+            input="",
+            capture_output=True,
+            text=True,
+            env=env,
+            timeout=ASK_S_MAX,
+            check=True,
+        )
+    except (OSError, subprocess.SubprocessError):
+        return Indexes()
+    options = re.findall(r"(?m)^--([\w-]+) (.+)$", done.stdout)
+    default = next((url for name, url in options if name == "index-url"), "")
+    extra = tuple(url for name, url in options if name != "index-url")
+    if default != PYPI or extra:
+        return Indexes(default, extra)
+    pip = _pip_settings(env)
+    if pip.get("no-index", "").lower() in ("1", "true", "yes", "on"):
+        # Clusters without internet access keep their wheels in folders. uv has no variable that
+        # switches indexes off, so its default index becomes a folder that contains nothing.
+        links = ",".join(pip.get("find-links", "").split())
+        nowhere = {"UV_DEFAULT_INDEX": "file:///nonexistent"}
+        return Indexes("", (), nowhere | ({"UV_FIND_LINKS": links} if links else {}))
+    default = pip.get("index-url") or PYPI
+    variables = {"UV_DEFAULT_INDEX": default} if default != PYPI else {}
+    if hosts := pip.get("trusted-host"):
+        variables["UV_INSECURE_HOST"] = " ".join(
+            [*env.get("UV_INSECURE_HOST", "").split(), *hosts.split()]
+        )
+    return Indexes(default, (), variables, tuple(pip.get("extra-index-url", "").split()))
+
+
+def without_credentials(text: str) -> str:
+    """Return `text` without the user names and passwords of the URLs in it."""
+    return re.sub(r"(?<=://)[^/\s]*@", "", text)
+
+
+def _pip_settings(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings of `pip install`, by the rules in pip's guide to its configuration."""
+    chosen = env.get("PIP_CONFIG_FILE", "")
+    home = Path(env.get("HOME") or os.path.expanduser("~"))
+    shared = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
+    files = [*(Path(folder, "pip/pip.conf") for folder in shared), Path("/etc/pip.conf")]
+    if not os.path.exists(chosen):
+        files += [
+            home / ".pip/pip.conf",
+            Path(env.get("XDG_CONFIG_HOME") or home / ".config", "pip/pip.conf"),
+        ]
+        if sys.platform == "darwin":
+            files.append(platformdirs.user_config_path("pip") / "pip.conf")
+    files += [Path(env.get("VIRTUAL_ENV") or sys.prefix, "pip.conf"), Path(chosen)]
+    sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
+    for file in files if chosen != os.devnull else ():
+        parser = configparser.RawConfigParser()
+        # pip itself reports a file that it can't parse.
+        with contextlib.suppress(configparser.Error, UnicodeDecodeError):
+            parser.read(file, encoding="utf-8")
+        for name in filter(parser.has_section, sections):
+            sections[name] |= {key.replace("_", "-"): value for key, value in parser.items(name)}
+    given = {
+        name.removeprefix("PIP_").lower().replace("_", "-"): value
+        for name, value in env.items()
+        if name.startswith("PIP_") and value
+    }
+    return sections["global"] | sections["install"] | given
