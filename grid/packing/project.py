@@ -1,0 +1,135 @@
+"""Finds the project that a script belongs to, and the Python environments that its user works in.
+
+A project is a folder with a `pyproject.toml`, a `requirements.txt` or a `uv.toml`. These files
+decide which packages a job installs and where they come from. Anybody can put such a file into a
+shared folder like /tmp, so a file counts only if it belongs to the user, to root, or to the owner
+of the script.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from grid.ipc.errors import PackError
+
+PYPROJECT: Final = "pyproject.toml"
+REQUIREMENTS: Final = "requirements.txt"
+MARKS: Final = (PYPROJECT, REQUIREMENTS, "uv.toml")
+
+
+@dataclass(frozen=True)
+class Project:
+    """A folder whose files describe a script's packages."""
+
+    root: Path
+    files: frozenset[str]
+    """The names of those files in `MARKS` that the folder has, and that can be trusted."""
+
+    @property
+    def pyproject(self) -> dict[str, Any]:
+        """The contents of `pyproject.toml`, or {} if there is none. Raises PackError."""
+        return read_toml(self.root / PYPROJECT) if PYPROJECT in self.files else {}
+
+    @property
+    def name(self) -> str:
+        """The name in the table `[project]`, or "" if there is none. Raises PackError."""
+        table = self.pyproject.get("project")
+        return str(table.get("name", "")) if isinstance(table, dict) else ""
+
+
+@dataclass(frozen=True)
+class PythonEnvironment:
+    """A virtual environment, a conda environment or an installation of Python."""
+
+    prefix: Path
+    python: Path
+    """The path of the interpreter."""
+    version: str
+    """The minor version of Python, such as "3.11"."""
+    sites: tuple[str, ...]
+    """The folders in which its packages are installed."""
+
+    @property
+    def is_conda(self) -> bool:
+        """True if conda manages the environment."""
+        return (self.prefix / "conda-meta").is_dir()
+
+
+def find(script: Path) -> Project | None:
+    """Return the nearest project at or above the script's folder, or else the working folder's.
+
+    The search doesn't leave a Git repository.
+    """
+    owners = {0, os.getuid(), _owner(script)}
+    for start in (script.absolute().parent.resolve(), Path.cwd()):
+        for folder in (start, *start.parents):
+            if files := frozenset(
+                name for name in MARKS if _owner(folder / name) in owners - {None}
+            ):
+                return Project(folder, files)
+            if os.path.exists(folder / ".git"):
+                break
+    return None
+
+
+def environments(project: Project | None) -> list[PythonEnvironment]:
+    """Return the environments in which the user may run a script, the most likely one first.
+
+    These are the activated environment, the project's `.venv`, and the environment that peergrid
+    itself runs in.
+    """
+    own = PythonEnvironment(
+        Path(sys.prefix),
+        Path(sys.executable),
+        f"{sys.version_info.major}.{sys.version_info.minor}",
+        tuple(entry for entry in sys.path if entry.endswith(("site-packages", "dist-packages"))),
+    )
+    prefixes = []
+    active = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
+    if active:
+        # If the activated environment has its own `grid`, then either we are that program, or the
+        # user has passed it over on purpose by typing the path of another.
+        prefixes.append(own.prefix if os.path.exists(f"{active}/bin/grid") else Path(active))
+    if project is not None and _owner(project.root / ".venv") in (
+        0,
+        os.getuid(),
+        *(_owner(project.root / name) for name in project.files),
+    ):
+        prefixes.append(project.root / ".venv")
+    found = (
+        own if prefix.resolve() == own.prefix.resolve() else _environment(prefix)
+        for prefix in (*prefixes, own.prefix)
+    )
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return the contents of a TOML file. Raises PackError."""
+    try:
+        return tomllib.loads(path.read_text("utf-8-sig"))
+    except OSError as error:
+        raise PackError(f"{os.path.relpath(path)} can't be read: {error.strerror}") from None
+    except ValueError as error:
+        raise PackError(f"{os.path.relpath(path)} is not valid TOML: {error}") from None
+
+
+def _environment(prefix: Path) -> PythonEnvironment | None:
+    """Describe the environment in the folder `prefix`, or return None if it has no Python."""
+    # conda adds the link "python3.1" beside "python3.11".
+    sites = sorted({site.resolve() for site in prefix.glob("lib/python3.*/site-packages")})
+    if not sites or not (prefix / "bin/python").exists():
+        return None
+    version = sites[-1].parent.name.removeprefix("python").rstrip("t")
+    return PythonEnvironment(prefix, prefix / "bin/python", version, (str(sites[-1]),))
+
+
+def _owner(path: Path) -> int | None:
+    try:
+        return path.stat().st_uid
+    except OSError:
+        return None
