@@ -406,10 +406,10 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 
 def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
     """Send the submission to the peer, and return the stream of its answers."""
-    # An old peer would ignore the submission's needs. As a parameter, they make the client refuse
-    # such a peer (see `grid.ipc.release.SINCE`).
-    needs = {"needs": submission["needs"]} if submission["needs"] else {}
-    return client.stream("submit", submission=submission, detach=detach, **needs)
+    # An old peer would ignore these parts of the submission. As parameters, they make the client
+    # refuse such a peer (see `grid.ipc.release.SINCE`).
+    newer = {name: submission[name] for name in ("needs", "wheels") if submission.get(name)}
+    return client.stream("submit", submission=submission, detach=detach, **newer)
 
 
 def _detached(job: Job, home: Home, stream: Stream) -> int:

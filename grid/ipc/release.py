@@ -36,6 +36,7 @@ RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid 
 SINCE: Final[dict[str, str]] = {
     **dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED),
     "submit.needs": "0.3.0",
+    "submit.wheels": "0.5.0",
 }
 """Maps a request to the oldest release that understands it as current clients send it.
 
@@ -62,7 +63,9 @@ def is_older(version: str) -> bool:
 def would_misread(version: str, method: str, parameters: Iterable[str]) -> bool:
     """Return whether a peer of this version would accept the request but do something else."""
     names = (method, *(f"{method}.{name}" for name in parameters))
-    return any(order(version) < order(SINCE[name]) for name in names if name in SINCE)
+    return is_older(version) and any(
+        order(version) < order(SINCE[name]) for name in names if name in SINCE
+    )
 
 
 def difference(version: str) -> tuple[str, str] | None:

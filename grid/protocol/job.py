@@ -11,6 +11,7 @@ Each spec includes a random nonce, so submitting the same script twice creates t
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Annotated, Any, Final, NewType
 
@@ -36,6 +37,11 @@ is `owner_name`.
 FORMAT_2_FIELDS: Final = 23
 """The number of fields in a spec signed by the second release. The last is `sealed_env`."""
 
+WHEELS_MAX: Final = 512
+"""The maximum number of wheels that travel with a job. Large projects have about 300 packages."""
+WHEEL_NAME: Final = re.compile(r"(?=.{,255}\Z)\w[\w.]*-[\w.+!]+(-[\w.]+){3,4}\.whl", re.ASCII)
+"""The form of a wheel's file name: package, version, an optional build, Python, ABI, platform."""
+
 PENDING: Final = "pending"
 RUNNING: Final = "running"
 FINISHED: Final = "finished"
@@ -49,6 +55,13 @@ class BlobRef(msgspec.Struct, array_like=True, frozen=True):
 
     id: bytes
     size: int
+
+
+class WheelRef(msgspec.Struct, array_like=True, frozen=True):
+    """A wheel that travels with a job. Check `name` against `WHEEL_NAME` before using it."""
+
+    name: Annotated[str, msgspec.Meta(max_length=255)]
+    blob: BlobRef
 
 
 class Stored(msgspec.Struct, array_like=True, frozen=True):
@@ -156,6 +169,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """Among one owner's jobs, those with a higher priority get slots first."""
     gpus: Gpus = 0.0
     """The number of GPUs for each call of the script, unless the call says otherwise."""
+    wheels: Annotated[tuple[WheelRef, ...], msgspec.Meta(max_length=WHEELS_MAX)] = ()
+    """The packages of `lock` that other machines may be unable to get from an index."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import re
+import shutil
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -188,6 +189,19 @@ class JobData:
     async def read(self, ref: BlobRef, holders: Sequence[PeerId] = ()) -> bytes:
         """Return the whole content of a blob, and download the blob first if necessary."""
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
+
+    async def copy(self, ref: BlobRef, target: Path) -> None:
+        """Copy a blob to `target`, and download it first if necessary. Raises what `path` raises.
+
+        The blob is pinned only during the call, which may therefore outlast the job.
+        """
+        brief = JobData(self.job, self.store, self._fetcher, self._find)
+        brief.owner = f"copy-{id(brief)}"
+        try:
+            source = await brief.path(ref.id, ref.size)
+            await trio.to_thread.run_sync(shutil.copyfile, source, target)
+        finally:
+            brief.close()
 
     async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
         """Store a blob for the job, and return its name.

@@ -382,20 +382,20 @@ async def _environment(spec: JobSpec, services: Services, data: JobData) -> Envi
     """Return the job's Python environment, installing its packages first if necessary."""
     from grid.worker.processes import environment
     from grid.worker.processes.installer import Installer
+    from grid.worker.processes.wheels import Wheel
 
     if spec.lock is None and spec.python == environment.python_minor():
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     builds = services.allows_network or services.trusts(spec)
-    installer = (
-        Installer(services.sandbox, services.limits, builds)
-        if services.sandbox is not None
-        else None
-    )
+    installer = Installer(services.sandbox, services.limits, builds)
+    wheels = [
+        Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
+    ]
     services.installing[data.job] = spec.name
     try:
         return await environment.ensure(
-            lock, spec.python, services.environments, services.nursery, installer
+            lock, spec.python, services.environments, services.nursery, installer, wheels
         )
     finally:
         services.installing.pop(data.job, None)

@@ -164,7 +164,7 @@ async def test_failure_says_what_uv_says(tmp_path: Path, lock: str, cache: Path)
             f"tinypackage @ {(tmp_path / 'absent-1.0-py3-none-any.whl').as_uri()} --hash=sha256:{'0' * 64}\n",
             "absent",
         ),
-        ("not a requirement\n", "requirements.txt"),
+        ("not a requirement\n", "not a valid requirement"),
     ):
         with trio.fail_after(PATIENCE_S), pytest.raises(EnvironmentFailed) as caught:
             await ensure(text, python_minor(), cache)

@@ -35,7 +35,16 @@ from grid.peer.members.profile import user
 from grid.peer.params import bad_request
 from grid.protocol import features, limits, sealing
 from grid.protocol.gossip.needs import in_words
-from grid.protocol.job import BlobRef, JobOptions, JobSpec, SignedSpec, sign_spec
+from grid.protocol.job import (
+    WHEEL_NAME,
+    WHEELS_MAX,
+    BlobRef,
+    JobOptions,
+    JobSpec,
+    SignedSpec,
+    WheelRef,
+    sign_spec,
+)
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.blobs.store import BlobStore
@@ -225,6 +234,7 @@ class Submissions:
 
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
+        wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
         stdin, lock = options.get("stdin"), submission.get("lock")
         spec = JobSpec(
             nonce=secrets.token_bytes(16),
@@ -252,8 +262,22 @@ class Submissions:
             needs=tuple(sorted(needs)),
             priority=priority,
             gpus=gpus,
+            wheels=tuple(wheels),
         )
         return spec, blobs
+
+
+def _wheels(submission: dict[str, Any]) -> list[Path]:
+    """Return the paths of the job's wheels. Raises ControlError if no peer would accept them."""
+    paths = sorted(map(Path, submission.get("wheels") or ()), key=lambda path: path.name)
+    if len(paths) > WHEELS_MAX:
+        raise bad_request(
+            f"{len(paths)} wheels would travel with the job: at most {WHEELS_MAX} can"
+        )
+    for path in paths:
+        if not WHEEL_NAME.fullmatch(path.name):
+            raise bad_request(f"{path.name!r} is not the name of a wheel")
+    return paths
 
 
 def _checked_demands(options: dict[str, Any]) -> tuple[float, int]:

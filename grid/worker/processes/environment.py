@@ -24,10 +24,11 @@ import secrets
 import stat
 import sys
 import sysconfig
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, TYPE_CHECKING, Final, TypeAlias
 
 import trio
 from blake3 import blake3
@@ -36,10 +37,11 @@ from dht.supervision import Nursery
 from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
-from grid.worker.processes.tools import compile_command, run, run_uv, uv_variables
+from grid.worker.processes.tools import run_uv
 
 if TYPE_CHECKING:
     from grid.worker.processes.installer import Installer
+    from grid.worker.processes.wheels import Wheel
 
 ENVIRONMENTS_MAX: Final = 16
 """The number of environments that a cache folder keeps. The least recently used are evicted first,
@@ -67,6 +69,9 @@ REFUSED: Final = "# refused: "
 """A lock text that starts with this prefix marks packages that can't be installed on any machine.
 The rest of the line gives the reason.
 """
+
+_Packages: TypeAlias = Callable[[Path], Awaitable[None]]
+"""A function that installs a job's packages into the virtual environment at a path."""
 
 
 class _Lease:
@@ -199,13 +204,15 @@ async def ensure(
     cache_dir: Path,
     nursery: Nursery | None = None,
     installer: Installer | None = None,
+    wheels: Sequence[Wheel | Path] = (),
 ) -> Environment:
     """Return the environment for the packages in `lock_text`, building it first if it is not in
     `cache_dir`.
 
     `python` is the job's Python version, such as "3.11". If this daemon runs another version, uv
     finds or installs the job's version. Without an `installer`, the packages are trusted and
-    installed without a sandbox.
+    installed without a sandbox. `wheels` are those that travel with the job. One is fetched only if
+    it fits this machine and the environment has to be built.
 
     If a `nursery` is given, a build that has started runs there and survives the caller's
     cancellation. Without a nursery, cancellation kills the build. Raises EnvironmentFailed if the
@@ -217,8 +224,17 @@ async def ensure(
         raise EnvironmentFailed(f"{python[:40]!r} is not a valid version of Python")
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
+    # These imports are late because they would slow down every start of the daemon.
+    from grid.worker.processes.installer import Installer
+    from grid.worker.processes.wheels import Wheel
+
     cache_dir = _folder(cache_dir)
-    key = environment_key(lock_text, python if python != python_minor() else "")
+    offered = [Wheel.local(each) if isinstance(each, Path) else each for each in wheels]
+    packages = partial((installer or Installer()).install, lock_text, offered)
+    # A lock has the hashes of all platforms' wheels. One job could send another platform's wheel
+    # under a false name, and must not spoil the environment for other jobs with that lock.
+    contents = "".join([lock_text, *(f"\n{each.name} {each.content_id}" for each in offered)])
+    key = environment_key(contents, python if python != python_minor() else "")
     environment = _open(cache_dir, key, python)
     if environment is not None:
         return environment
@@ -229,7 +245,7 @@ async def ensure(
     async def install() -> None:
         with held:
             try:
-                found.append(await _install(lock_text, python, cache_dir, key, installer))
+                found.append(await _install(packages, python, cache_dir, key))
             # The error is passed to the caller of `ensure`, unless that caller has been cancelled.
             # Raising the error here would cancel all other tasks in the nursery.
             except Exception as error:
@@ -246,13 +262,11 @@ async def ensure(
     return found[0]
 
 
-async def _install(
-    lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
-) -> Environment:
+async def _install(packages: _Packages, python: str, cache_dir: Path, key: str) -> Environment:
     """Build the environment unless another build just did, and return it. Needs the build lock."""
     environment = _open(cache_dir, key, python)
     if environment is None:
-        await _build(lock_text, python, cache_dir, key, installer)
+        await _build(packages, python, cache_dir, key)
         environment = _open(cache_dir, key, python)
     await trio.to_thread.run_sync(_evict, cache_dir, key)
     assert environment is not None, f"environment {key} is missing after its build"
@@ -304,9 +318,7 @@ async def _locked(path: Path) -> IO[bytes]:
         raise
 
 
-async def _build(
-    lock_text: str, python: str, cache_dir: Path, key: str, installer: Installer | None
-) -> None:
+async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) -> None:
     """Build an environment under a temporary name, and rename it into place. Needs the build
     lock.
     """
@@ -315,8 +327,6 @@ async def _build(
     work.mkdir()
     try:
         venv = work / "venv"
-        lock = work / "requirements.txt"
-        lock.write_text(lock_text, encoding="utf-8")
         with trio.move_on_after(BUILD_S_MAX) as scope:
             interpreter = (
                 base_python() if python == python_minor() else await _interpreter(work, python)
@@ -334,16 +344,7 @@ async def _build(
 
                 own = [f"{name}=={metadata.version(name)}" for name in OWN_PACKAGES]
                 await run_uv(work, *install, "--link-mode", "copy", *own)
-            if lock_text.strip() and installer is not None:
-                await installer.install(lock_text, venv)
-            elif lock_text.strip():
-                # The lock lists every package, so uv resolves no dependencies and checks every
-                # hash.
-                await run_uv(work, *install, "--require-hashes", "-r", str(lock))
-                # Compile now, because the environment will be read-only and can't cache bytecode
-                # later. Errors are ignored, since some files are not meant to be compiled.
-                with contextlib.suppress(EnvironmentFailed):
-                    await run(compile_command(interpreter, venv), work, uv_variables())
+            await packages(venv)
         if scope.cancelled_caught:
             raise EnvironmentFailed(
                 f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"

@@ -1,17 +1,21 @@
 """Installs a job's packages into a new environment, without trusting the job or the packages.
 
 A job lists its packages in a lock, a requirements file with pinned versions and hashes.
-`environment.py` uses an `Installer` when this machine has a sandbox.
+`environment.py` calls an `Installer` for each environment that it builds. On a machine without a
+sandbox, the steps are the same, but nothing confines them.
 
 - A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
-- Wheels come from the package index that this machine is configured to use. We install them with
-  uv, using the user's settings. During this step uv runs no code from the packages. It can write
-  only to the new environment and to its own cache.
+- Most wheels come from the package index that this machine is configured to use. We install them
+  with uv, using the user's settings. During this step uv runs no code from the packages. It can
+  write only to the new environment and to its own cache.
+- Whenever uv starts, it may run the environment's Python, and with it the code of packages that are
+  already installed. All later steps therefore run in a job's sandbox, which has no credentials.
+- Wheels that travel with the job (see `wheels.py`) are installed without network access.
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
   installed in a sandbox that has network access and a separate cache. Such builds happen only if
   the machine's owner allows them.
-- Files are always copied from the cache, and never linked. The only symbolic links allowed in the
-  finished environment are those that uv made when it created the empty environment.
+- With a sandbox, files are copied from the cache, and never linked. The only symbolic links allowed
+  in the finished environment are those that uv made when it created the empty environment.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from __future__ import annotations
 import os
 import re
 import stat
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -31,17 +36,13 @@ from grid.storage import trees
 from grid.worker.processes import tools
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 from grid.worker.processes.watch import Limits
+from grid.worker.processes.wheels import Pin, Plan, Target, Wheel, requirements
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
 """The limit on how many packages in one lock may lack a wheel. Each failed run of uv reports only
 one such package, so each of them costs an extra run.
 """
-_LINE: Final = re.compile(
-    r"([a-z0-9][\w.-]*)(\[[\w.,-]+\])?(==[\w.+!]+| @ https?://[\w.:/%+~=?&#@-]+)"
-    r"""( ;( [\w'"(<>=!~][\w'"().<>=!~*,-]*)+)?( --hash=\w+:[0-9a-f]+)+""",
-    re.ASCII | re.IGNORECASE,
-)
 _NO_WHEEL: Final = re.compile(r"([\w.-]+)==\S+\s+has\s+no\s+(?:usable\s+)?wheels")
 _FOR_BUILDS: Final = re.compile(
     r"(?i)PATH|NO_COLOR|\w+_PROXY|SSL_CERT_(FILE|DIR)"
@@ -53,19 +54,6 @@ because it may be a URL with a password.
 """
 
 
-def requirements(lock_text: str) -> list[str]:
-    """Return a lock's requirements. Raises EnvironmentFailed if the lock contains anything else."""
-    lines = [" ".join(line.split()) for line in lock_text.replace("\\\n", " ").splitlines()]
-    lines = [line for line in lines if line and not line.startswith("#")]
-    for line in lines:
-        if not _LINE.fullmatch(line):
-            raise EnvironmentFailed(
-                f"{CANT_BUILD}{line[:80]!r} is not a valid requirement: expected a package "
-                "with a pinned version or an http(s) URL, followed by a hash"
-            )
-    return lines
-
-
 @dataclass(frozen=True)
 class Installer:
     """Installs packages under a sandbox and resource limits.
@@ -74,39 +62,68 @@ class Installer:
     access.
     """
 
-    sandbox: Sandbox
-    limits: Limits
-    builds: bool
+    sandbox: Sandbox | None = None
+    limits: Limits = Limits("this machine")  # noqa: RUF009 - it is immutable
+    builds: bool = True
 
-    async def install(self, lock_text: str, venv: Path) -> None:
+    async def install(self, lock_text: str, wheels: Sequence[Wheel], venv: Path) -> None:
         """Install the lock's packages into `venv`, whose parent folder is used for temporary files.
 
-        Raises EnvironmentFailed if the installation fails or is unsafe, and OSError if the disk
-        fails.
+        `wheels` are those that travel with the job. Raises EnvironmentFailed if the installation
+        fails or is unsafe, PeerError if a wheel can't be fetched, and OSError if the disk fails.
         """
-        lines, python = requirements(lock_text), os.readlink(venv / "bin/python")
+        pins = requirements(lock_text, local_files=self.sandbox is None)
+        if not pins:
+            return
+        python, plan = os.readlink(venv / "bin/python"), Plan(pins)
+        if wheels:
+            target = await Target.of(python, venv.parent)
+            plan = await trio.to_thread.run_sync(Plan.of, pins, wheels, target)
         sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
-        sources = await self._install_wheels(lines, venv)
-        if sources:
-            await self._in_sandbox(_install(sources, venv), venv, python, network=True)
+        try:
+            await self._from_index(plan.from_index, venv, python)
+        except EnvironmentFailed as error:
+            raise plan.explain(error) from None
+        await self._from_wheels(plan.from_wheels, venv, python)
         # Compile now, because the environment will be read-only and can't cache bytecode later.
         # Errors are ignored, since packages contain files that are not meant to be compiled.
         with suppress(EnvironmentFailed):
             await self._in_sandbox(tools.compile_command(python, venv), venv, python)
-        if await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
+        if self.sandbox and await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "
                 "or left links or special files"
             )
 
-    async def _install_wheels(self, lines: list[str], venv: Path) -> list[str]:
+    async def _from_wheels(self, wheels: Mapping[Pin, Wheel], venv: Path, python: str) -> None:
+        """Fetch the wheels, and install each if it has one of its requirement's hashes."""
+        if not wheels:
+            return
+        folder = venv.with_name("wheels")
+        folder.mkdir(exist_ok=True)
+        for wheel in wheels.values():
+            await wheel.save(folder / wheel.name)
+        options = ["--no-config", "--no-cache", "--offline", "--no-index", "--no-build"]
+        command = [*self._command(wheels, venv), *options, "--find-links", str(folder)]
+        await self._in_sandbox(command, venv, python)
+
+    async def _from_index(self, pins: list[Pin], venv: Path, python: str) -> None:
+        """Install packages from this machine's index, and build those that have no wheel there."""
+        if not pins:
+            return
+        if self.sandbox is None:
+            await tools.run(self._command(pins, venv), venv.parent, tools.uv_variables())
+        elif sources := await self._without_builds(self.sandbox, pins, venv):
+            await self._in_sandbox(self._command(sources, venv), venv, python, network=True)
+
+    async def _without_builds(self, sandbox: Sandbox, pins: list[Pin], venv: Path) -> list[Pin]:
         """Install the requirements that have wheels, and return the others, which must be built."""
-        work, sources = venv.parent, [line for line in lines if " @ " in line]
+        work, sources = venv.parent, [pin for pin in pins if not pin.version]
         cache = await trio.Path(work / (await tools.run_uv(work, "cache", "dir")).strip()).resolve()
         temporary = await trio.Path(work / "tmp").resolve()
         for folder in (cache, temporary):
             await folder.mkdir(parents=True, exist_ok=True)
-        confined = self.sandbox.read_only(writable=[cache, temporary, venv])
+        confined = sandbox.read_only(writable=[cache, temporary, venv])
         env = tools.uv_variables() | {"TMPDIR": str(temporary)}
         empty = await trio.to_thread.run_sync(_listing, venv)
         while True:
@@ -116,22 +133,18 @@ class Installer:
                     "Or make that machine trust the submitter: grid trust PEER"
                 )
                 why = (
-                    f"{_name(sources[0])} has no wheel on the index, "
+                    f"{sources[0].name} has no wheel on the index, "
                     f"and building it on {self.limits.name} requires network access"
                 )
                 raise EnvironmentFailed(f"{CANT_BUILD}{why}: {how}")
-            wheels = [line for line in lines if line not in sources]
+            wheels = [pin for pin in pins if pin not in sources]
             try:
                 if wheels:
-                    await tools.run(
-                        [*confined, *_install(wheels, venv), "--no-build"],
-                        work,
-                        env,
-                        limits=self._limits,
-                    )
+                    command = [*confined, *self._command(wheels, venv), "--no-build"]
+                    await tools.run(command, work, env, limits=self._limits)
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
-                more = [line for line in wheels if _name(line) in names]
+                more = [pin for pin in wheels if pin.name in names]
                 # A malicious wheel could fake uv's message that a package has no wheel, and leave
                 # files that would run during the next attempt. Retry only if the environment is
                 # still untouched.
@@ -145,9 +158,22 @@ class Installer:
             else:
                 return sources
 
+    def _command(self, pins: Iterable[Pin], venv: Path) -> list[str]:
+        """Write requirements to a file, and return the uv command that installs exactly those."""
+        lock = venv.with_name("requirements.txt")
+        lock.write_text("\n".join(pin.line for pin in pins), encoding="utf-8")
+        command = [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python")]
+        # The lock lists every package, so uv resolves no dependencies and checks every hash.
+        command += ["--no-deps", "--require-hashes", "--no-compile-bytecode", "-r", str(lock)]
+        return command + (["--link-mode", "copy"] if self.sandbox else [])
+
     async def _in_sandbox(
         self, argv: list[str], venv: Path, python: str, network: bool = False
     ) -> None:
+        """Run a program that may run the packages' code. It can write only to `venv`."""
+        if self.sandbox is None:
+            await tools.run(argv, venv.parent, tools.uv_variables())
+            return
         env = {
             name: value
             for name, value in tools.uv_variables().items()
@@ -180,26 +206,6 @@ class Installer:
     def _limits(self) -> Limits:
         # Installed packages don't count against the limit for a job's scratch files.
         return replace(self.limits, scratch_bytes=None)
-
-
-def _install(lines: list[str], venv: Path) -> list[str]:
-    """Write the requirements to a file, and return the uv command that installs exactly those."""
-    lock = venv.with_name("requirements.txt")
-    lock.write_text("\n".join(lines), encoding="utf-8")
-    options = [
-        "--no-deps",
-        "--require-hashes",
-        "--no-compile-bytecode",
-        "--link-mode",
-        "copy",
-        "-r",
-        str(lock),
-    ]
-    return [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python"), *options]
-
-
-def _name(line: str) -> str:
-    return re.split(r"[ =\[]", line)[0]
 
 
 def _listing(venv: Path) -> dict[str, tuple[int, int]]:

@@ -83,8 +83,9 @@ async def run(
     env: Mapping[str, str],
     fds: Sequence[int] = (),
     limits: Limits | None = None,
+    kept_bytes: int = OUTPUT_BYTES_KEPT,
 ) -> str:
-    """Run a program in `folder`, and return the last `OUTPUT_BYTES_KEPT` bytes of its stdout.
+    """Run a program in `folder`, and return the last `kept_bytes` bytes of its stdout.
 
     The program inherits `fds`, and is killed if it exceeds `limits` or the call is cancelled.
     Raises EnvironmentFailed with the program's error message if it fails, and OSError if it can't
@@ -110,7 +111,7 @@ async def run(
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-        stdout, stderr = _tail(out.fileno()), _tail(err.fileno())
+        stdout, stderr = _tail(out.fileno(), kept_bytes), _tail(err.fileno(), kept_bytes)
     if exceeded or process.returncode:
         raise EnvironmentFailed(
             CANT_BUILD + (str(exceeded[0]) if exceeded else extract_error(stderr or stdout))
@@ -124,10 +125,8 @@ class _Running:
     children: tuple[()] = ()
 
 
-def _tail(fd: int) -> str:
-    return os.pread(fd, OUTPUT_BYTES_KEPT, max(0, os.fstat(fd).st_size - OUTPUT_BYTES_KEPT)).decode(
-        errors="replace"
-    )
+def _tail(fd: int, size: int) -> str:
+    return os.pread(fd, size, max(0, os.fstat(fd).st_size - size)).decode(errors="replace")
 
 
 def extract_error(text: str) -> str:

@@ -17,8 +17,9 @@ from packaging.requirements import Requirement
 
 from grid.packing.lock import resolve
 from grid.worker.processes.environment import EnvironmentFailed, ensure, python_minor
-from grid.worker.processes.installer import Installer, requirements
+from grid.worker.processes.installer import Installer
 from grid.worker.processes.watch import Limits
+from grid.worker.processes.wheels import requirements
 from grid.worker.sandbox.probe import probe
 from grid.worker.sandbox.sandbox import Sandbox
 

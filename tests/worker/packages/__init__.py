@@ -1,0 +1,1 @@
+"""Tests the installation of packages, against indexes on loopback."""
