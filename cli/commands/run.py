@@ -11,20 +11,26 @@ so the script gets the signals and the standard streams, and determines the exit
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import os
 import shutil
 import sys
 import sysconfig
 import tempfile
+from collections.abc import Sequence
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from cli.display.console import console
 from cli.errors import FAILED, Failure
 from cli.options import Debug
 from grid.api.session.launch import OWN_PYTHON
+from grid.ipc.errors import PackError
 
 if TYPE_CHECKING:
     from grid.worker.processes.environment import Environment
@@ -43,47 +49,74 @@ def run(
             "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
         ),
     ] = None,
+    requirements: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--requirements",
+            "-r",
+            metavar="FILE",
+            help="Install the packages in this requirements file. Repeatable.",
+        ),
+    ] = None,
     debug: Debug = False,
 ) -> None:
     """Run a script on this machine only, with the packages that it declares."""
-    python = python_for(script, requirement or [])
+    python = python_for(script, requirement or [], requirements or [])
     sys.stdout.flush()
     os.execv(python, [python, str(script), *(arguments or [])])
 
 
-def python_for(script: Path, texts: list[str]) -> str:
+def python_for(script: Path, texts: Sequence[str], files: Sequence[str] = ()) -> str:
     """Return the path of an interpreter that has the script's declared packages.
 
-    `texts` lists further requirements to install.
+    `texts` lists further requirements to install, and `files` lists requirements files. A script
+    without a header also gets its project's packages, if it imports one that this Python lacks.
 
     Raises PackError if the script or its requirements are invalid, and Failure if the packages
     can't be installed.
     """
     from grid.ipc import script_header
     from grid.packing import implied, imports
-    from grid.packing import lock as pack_lock
+    from grid.packing.packages.choose import Wanted, choose
+    from grid.packing.packages.shipment import ship
 
     text, tree = imports.parse(script)
+    needed = implied.requirements([script, *imports.local_modules(script, tree)])
+    options = {"with": texts, "requirements": files}
     header = script_header.read(script, text)
-    pack_lock.check_python(script, header.requires_python)
-    wanted = pack_lock.requirements(
-        script, [*header.dependencies, *header.options.get("with", ()), *texts]
-    )
-    wanted += implied.requirements([script, *imports.local_modules(script, tree)])
-    if not wanted:
+    choice = choose(Wanted(script, header, options, needed, _lacking(script, tree), (), False))
+    if not choice.packages:
         return sys.executable
     import platformdirs
     import trio
 
     from grid.worker.processes import environment
 
-    lock = pack_lock.resolve(wanted, environment.python_minor())
     cache = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
-    try:
-        built = trio.run(environment.ensure, lock, environment.python_minor(), cache)
-    except environment.EnvironmentFailed as error:
-        raise Failure("environment", str(error), status=FAILED) from None
+    for note in choice.notes:
+        console.say(note, "dim")
+    with tempfile.TemporaryDirectory() as staging:
+        shipment = ship(choice, Path(staging))
+        wheels = [Path(wheel) for wheel in shipment.wheels]
+        ensure = partial(environment.ensure, shipment.lock or "", shipment.python, cache)
+        try:
+            built = trio.run(partial(ensure, wheels=wheels))
+        except environment.EnvironmentFailed as error:
+            raise Failure("environment", str(error), status=FAILED) from None
     return _interpreter(built, cache / "run")
+
+
+def _lacking(script: Path, tree: ast.Module) -> dict[str, str]:
+    """Return the script's foreign imports that this Python can't satisfy, with their places."""
+    from grid.packing import imports
+    from grid.packing.auto_files import FileCollector
+
+    try:
+        foreign = imports.walk(script, tree, FileCollector(Path.cwd(), script.resolve())).foreign
+    # Nothing is sent, so the limits of packing don't apply. Python reports the other errors itself.
+    except PackError:
+        return {}
+    return {name: at for name, at in foreign.items() if not find_spec(name.partition(".")[0])}
 
 
 def _interpreter(built: Environment, folder: Path) -> str:

@@ -22,8 +22,9 @@ import stat
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -92,7 +93,17 @@ def submit(
         typer.Option(
             "--with",
             metavar="REQUIREMENT",
-            help="Install this package for the script. Repeatable.",
+            help="Install this package: a name, a wheel, a folder or a Git URL. Repeatable.",
+            rich_help_panel=ENVIRONMENT,
+        ),
+    ] = None,
+    requirements: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--requirements",
+            "-r",
+            metavar="FILE",
+            help="Install the packages in this requirements file. Repeatable.",
             rich_help_panel=ENVIRONMENT,
         ),
     ] = None,
@@ -288,6 +299,7 @@ def submit(
     options: dict[str, Any] = {
         "files": file or None,
         "with": requirement or None,
+        "requirements": requirements or None,
         "env": _environment(env or []),
         "network": network or None,
         "timeout": parse_duration(timeout) if timeout else None,
@@ -397,11 +409,19 @@ def _check_local_gpus(wanted: float) -> None:
 
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
-    submission = pack_job(job, staging)
+    submission = pack_job(job, staging, partial(_peers_index, client))
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
         return _detached(job, home, _request(client, submission, detach=True))
     return _follow(job, home.path, client, submission, home=home)
+
+
+def _peers_index(client: Client) -> str:
+    """Return the fingerprint of the peer's default index, or "" if the peer is too old to tell."""
+    try:
+        return str(client.call("index")["fingerprint"])
+    except ControlError:
+        return ""
 
 
 def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
@@ -577,7 +597,7 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
         console.fail(error)
 
 
-def pack_job(job: Job, staging: Path) -> Any:
+def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = None) -> Any:
     """Pack the job into the folder `staging`, and return the submission as plain data.
 
     Raises PackError or UsageError if something is wrong with the script or its options.
@@ -594,10 +614,15 @@ def pack_job(job: Job, staging: Path) -> Any:
         from grid.packing.commands.pack import pack_command
 
         options["name"] = job.called
-        submission = pack_command(*job.command, options, staging, job.option_names)
+        submission = pack_command(*job.command, options, staging, job.option_names, peers_index)
     else:
         submission = pack(
-            job.script, job.arguments, options, staging, option_names=job.option_names
+            job.script,
+            job.arguments,
+            options,
+            staging,
+            option_names=job.option_names,
+            peers_index=peers_index,
         )
     job.notes.extend(submission.notes)
     import msgspec

@@ -59,6 +59,7 @@ OPTIONS: dict[str, Any] = {
 
 class _Tools(msgspec.Struct):
     grid: dict[str, Any] = {}
+    uv: dict[str, Any] = {}
 
 
 class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
@@ -67,6 +68,8 @@ class Header(msgspec.Struct, rename={"requires_python": "requires-python"}):
     requires_python: str = ""
     dependencies: list[str] = []
     tool: _Tools = msgspec.field(default_factory=_Tools)
+    exists: bool = True
+    """False if the script has no header."""
 
     @property
     def options(self) -> dict[str, Any]:
@@ -82,7 +85,7 @@ def read(path: Path, text: str) -> Header:
         match for match in BLOCK.finditer(text.replace("\r\n", "\n")) if match["type"] == "script"
     ]
     if not blocks:
-        return Header()
+        return Header(exists=False)
     if len(blocks) > 1:
         raise PackError(
             f"{path} has {len(blocks)} headers ('# /// script')", "keep only one of them"
@@ -95,7 +98,7 @@ def read(path: Path, text: str) -> Header:
     except msgspec.ValidationError:
         kinds = (
             "requires-python must be a string, dependencies must be a list of strings, "
-            "and [tool.grid] must be a table"
+            "and [tool.grid] must be a table, like [tool.uv]"
         )
         raise PackError(f"in the header of {path}, {kinds}") from None
     except msgspec.DecodeError as error:

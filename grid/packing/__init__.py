@@ -7,13 +7,14 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 
 - `pack.py` packs a script, and calls most of the other modules. Start there.
 - `notebook.py` packs a connected process, and `commands/` packs a job of shell commands.
-- `imports.py` finds the local modules that a script imports, and checks the declared packages.
+- `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
 - `inputs.py` bundles the files that the user named with `--file`.
 - `unsent.py` lists the files near the script that are not sent.
 - `implied.py` adds the packages that `grid.sql` needs.
-- `lock.py` resolves the packages with uv.
+- `project.py` finds the script's project and the user's environments.
+- `packages/` chooses the job's packages, and packs those that other machines can't download.
 - `archive.py` writes the archive.
 - `locale.py` records the user's language, time zone and umask.
 """

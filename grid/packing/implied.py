@@ -13,8 +13,6 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from packaging.requirements import Requirement
-
 from grid.data import sql
 from grid.ipc.errors import PackError
 
@@ -24,7 +22,7 @@ _SCHEMES = {"postgres": "postgresql", "postgresql": "postgresql", "sqlite": "sql
 _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 
 
-def requirements(modules: Iterable[Path]) -> list[Requirement]:
+def requirements(modules: Iterable[Path]) -> list[str]:
     """Return the packages that these source files need for `grid.sql` and its results.
 
     Raises PackError if the URL of a PostgreSQL table contains a password.
@@ -36,10 +34,7 @@ def requirements(modules: Iterable[Path]) -> list[Requirement]:
     names = "|".join(["grid", *_ALIAS.findall(code)])
     if not (re.search(rf"\b({names})\.sql\b", code) or _IMPORTS_SQL.search(code)):
         return []
-    return [
-        Requirement(text)
-        for text in (*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources))
-    ]
+    return [*sql.REQUIREMENTS, *sorted({*_CONVERTS.findall(code)}), *_readers(sources)]
 
 
 def _readers(sources: dict[Path, str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Follows a script's imports, to find its local modules and check its declared packages.
+"""Follows a script's imports, to find its local modules and the modules that packages must supply.
 
 `pack.py` calls this module during `grid submit`. The source is parsed and never executed. Each
 imported module is one of three kinds:
@@ -6,32 +6,26 @@ imported module is one of three kinds:
 - A local module lies in the script's folder, or in a folder that the source adds to `sys.path`. It
   is packed with the script, and its imports are followed too.
 - A module of the standard library needs nothing.
-- Any other module is called foreign, and a declared package must provide it.
+- Any other module is called foreign, and a package must provide it (see `packages/`).
 
-A false error would block a valid script, so the check is lenient. It ignores imports that are
-allowed to fail, such as those in a `try` that catches ImportError or under `if TYPE_CHECKING`. It
-also accepts a missing module if a declared package could provide it under another name.
+An import may be allowed to fail, as in a `try` that catches ImportError or under
+`if TYPE_CHECKING`. Its module doesn't count as foreign, because a false error would block a valid
+script.
 """
 
 from __future__ import annotations
 
 import ast
 import contextlib
-import functools
-import importlib.metadata
 import os
 import re
 import sys
 import tokenize
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from packaging.requirements import Requirement
-from packaging.utils import canonicalize_name
-
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import series
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
 from grid.packing.path_literals import last_name
@@ -48,53 +42,6 @@ MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
 stands for an unknown part of the string (see `path_literals.UNKNOWN`).
 """
-DISTRIBUTIONS = {
-    "attr": "attrs",
-    "Bio": "biopython",
-    "bs4": "beautifulsoup4",
-    "community": "python-louvain",
-    "Crypto": "pycryptodome pycrypto",
-    "cv2": (
-        "opencv-python opencv-python-headless opencv-contrib-python opencv-contrib-python-headless"
-    ),
-    "dateutil": "python-dateutil",
-    "docx": "python-docx",
-    "dotenv": "python-dotenv",
-    "faiss": "faiss-cpu faiss-gpu",
-    "fitz": "pymupdf",
-    "git": "gitpython",
-    "igraph": "python-igraph igraph",
-    "jose": "python-jose",
-    "jwt": "pyjwt",
-    "Levenshtein": "levenshtein",
-    "magic": "python-magic python-magic-bin file-magic",
-    "mpl_toolkits": "matplotlib",
-    "MySQLdb": "mysqlclient",
-    "nacl": "pynacl",
-    "OpenSSL": "pyopenssl",
-    "osgeo": "gdal",
-    "PIL": "pillow",
-    "pkg_resources": "setuptools",
-    "pptx": "python-pptx",
-    "psycopg2": "psycopg2-binary psycopg2",
-    "pylab": "matplotlib",
-    "pywt": "pywavelets",
-    "rapidjson": "python-rapidjson",
-    "ruamel": "ruamel-yaml",
-    "scikits": "scikit-learn",
-    "serial": "pyserial",
-    "skimage": "scikit-image",
-    "sklearn": "scikit-learn",
-    "slugify": "python-slugify",
-    "snappy": "python-snappy",
-    "socks": "pysocks",
-    "sqlalchemy": "sqlalchemy",
-    "umap": "umap-learn",
-    "usb": "pyusb",
-    "yaml": "pyyaml",
-    "zmq": "pyzmq",
-}
-"""Maps common modules to the distributions that provide them, with the most usual one first."""
 
 
 @dataclass
@@ -105,6 +52,8 @@ class Imports:
     """All files of the local modules, without the script itself."""
     foreign: dict[str, str] = field(default_factory=dict)
     """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
+    mentioned: set[str] = field(default_factory=set)
+    """The top-level names in all absolute imports, including those that are allowed to fail."""
     search: list[Path] = field(default_factory=list)
     """The folders searched for local modules: the script's folder and additions to `sys.path`."""
     uses_grid: bool = False
@@ -179,6 +128,7 @@ class _Walk:
                 self._import(
                     name, f"{os.path.relpath(path, self._collector.script.parent)}:{line}", strict
                 )
+            self._found.mentioned.update(_mentioned(tree) if strict else ())
             self._names(path, tree)
 
     def _import(self, name: str, where: str, strict: bool) -> None:
@@ -308,6 +258,14 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
             queue += ((child, guarded) for child in ast.iter_child_nodes(node))
 
 
+def _mentioned(tree: ast.Module) -> Iterator[str]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name.partition(".")[0] for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            yield node.module.partition(".")[0]
+
+
 def _from(node: ast.ImportFrom, package: str, guarded: bool) -> Iterator[tuple[str, int]]:
     if not node.level:
         base = node.module or ""
@@ -417,89 +375,3 @@ def module_files(folder: Path, top: str) -> list[Path]:
                 "move data out of it and send it with --file",
             )
     return files
-
-
-# ---- foreign modules ----
-
-
-def candidates(name: str) -> set[str]:
-    """Return the canonical names of distributions that may provide a module."""
-    parts = name.split(".")
-    top = parts[0]
-    names: set[str] = {
-        canonicalize_name("-".join(parts[: count + 1])) for count in range(len(parts))
-    }
-    plain = canonicalize_name(top)
-    names |= {
-        f"python-{plain}",
-        f"py-{plain}",
-        f"py{plain}",
-        f"{plain}-python",
-        f"{plain}-py",
-        f"{plain}-binary",
-    }
-    names.update(DISTRIBUTIONS.get(top, "").split())
-    names.update(map(canonicalize_name, _installed().get(top, ())))
-    return names
-
-
-@functools.cache
-def _installed() -> Mapping[str, list[str]]:
-    """Return a map from each module installed here to the distributions that provide it."""
-    return importlib.metadata.packages_distributions()
-
-
-def suggestion(name: str) -> str:
-    """Return the distribution to declare for a module."""
-    top = name.partition(".")[0]
-    if top in DISTRIBUTIONS:
-        return DISTRIBUTIONS[top].split()[0]
-    owners = _installed().get(top)
-    return owners[0] if owners else canonicalize_name(top)
-
-
-def check_before(script: Path, found: Imports, requirements: Collection[Requirement]) -> None:
-    """Raise PackError if the script needs packages but declares none. Call this before the
-    dependencies are resolved.
-    """
-    if not requirements:
-        _complain(script, found.foreign)
-
-
-def check_after(
-    script: Path, found: Imports, requirements: Iterable[Requirement], lock: str
-) -> None:
-    """Raise PackError if no package can provide one of the foreign modules. `lock` lists the
-    resolved dependencies.
-    """
-    declared = {canonicalize_name(requirement.name) for requirement in requirements}
-    locked = declared | {
-        canonicalize_name(name)
-        for name in re.findall(r"(?m)^([A-Za-z0-9][\w.-]*)\s*(?:==|@)", lock)
-    }
-    missing = {
-        name: where for name, where in found.foreign.items() if not candidates(name) & locked
-    }
-    provided = {name.partition(".")[0] for name in found.foreign if name not in missing}
-    missing = {
-        name: where for name, where in missing.items() if name.partition(".")[0] not in provided
-    }
-    used = set().union(*(candidates(name) for name in found.foreign if name not in missing), set())
-    # A declared package that matches no import may provide the missing module under a name that we
-    # don't know. A missing module is therefore an error only if every declared package matches some
-    # import.
-    if missing and declared <= used:
-        _complain(script, missing)
-
-
-def _complain(script: Path, missing: dict[str, str]) -> None:
-    """Raise PackError if `missing`, which maps module names to "file:line", is not empty."""
-    if not missing:
-        return
-    listed = list(dict.fromkeys(name.partition(".")[0] for name in missing))
-    shown = series(listed)
-    with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
-    raise PackError(
-        f"{next(iter(missing.values()))} imports {shown}, which the job doesn't declare",
-        f"grid submit {with_} {script}",
-    )

@@ -20,13 +20,13 @@ from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
 
-from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.packing import archive as pack_archive
 from grid.packing import imports
-from grid.packing import lock as pack_lock
+from grid.packing.packages import pinned
+from grid.packing.packages.resolver import Request, Resolver
 from grid.worker.processes.environment import REFUSED
 
 FOLDER = "session"
@@ -74,7 +74,7 @@ def _distributions(
     own = []
     for distribution in metadata.distributions(path=list(sites)):
         name = canonicalize_name(distribution.metadata["Name"] or "")
-        if not name or name == pack_lock.OWN_NAME or name in wanted:
+        if not name or name == pinned.OWN_NAME or name in wanted:
             continue
         if distribution.read_text("direct_url.json"):
             own.append(distribution)
@@ -92,19 +92,21 @@ def _lock(
     """Return the lock file.
 
     `wanted` holds the distributions to pin, and `own` holds those to send as files. A distribution
-    that no package index offers is moved from `wanted` to `own`. If resolving fails for another
-    reason, add a note and return a lock file that no machine accepts.
+    that the default index doesn't offer is moved from `wanted` to `own`. If resolving fails for
+    another reason, add a note and return a lock file that no machine accepts.
     """
+    resolver = Resolver(python)
     for _ in range(UNKNOWN_MAX):
-        requirements = [
-            Requirement(f"{name}=={distribution.version}") for name, distribution in wanted.items()
-        ]
-        if not requirements:
+        pins = [f"{name}=={distribution.version}" for name, distribution in sorted(wanted.items())]
+        if not pins:
             return ""
         try:
-            return pack_lock.resolve(requirements, python, complete=True)
+            packages = resolver.resolve(Request(pins, complete=True))
         except PackError as error:
             why = error.message
+        else:
+            own += [wanted[each.name] for each in packages if not resolver.is_default(each)]
+            return "".join(map(pinned.lock_line, filter(resolver.is_default, packages)))
         said = why.rpartition("can't be resolved:")[2]
         unknown = [
             name

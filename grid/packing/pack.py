@@ -20,8 +20,7 @@ import json
 import os
 import re
 import shlex
-import sys
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
@@ -32,9 +31,10 @@ from grid.ipc.errors import PackError
 from grid.packing import archive, implied, imports, locale
 from grid.packing import auto_files as file_collector
 from grid.packing import inputs as pack_inputs
-from grid.packing import lock as pack_lock
 from grid.packing import unsent as unsent_files
 from grid.packing.auto_files import FileCollector, Group
+from grid.packing.packages.choose import Wanted
+from grid.packing.packages.shipment import pack_packages
 from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
@@ -110,6 +110,7 @@ def pack(
     *,
     cache: Path | None = None,
     option_names: Container[str] = (),
+    peers_index: Callable[[], str] | None = None,
 ) -> Submission:
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
@@ -117,7 +118,7 @@ def pack(
     comment, except that the lists "files" and "with" are concatenated and "env" is merged. `cache`
     is the folder for cached lock files, and defaults to one in the user's cache folder.
     `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
-    warned if one of them appears in `args`.
+    warned if one of them appears in `args`. `peers_index` is passed to `shipment.ship`.
 
     Raises PackError if the script can't be submitted as it is.
     """
@@ -125,26 +126,22 @@ def pack(
     text, tree = _read(path)
     header = script_header.read(path, text)
     merged = merge_options(header.options, options)
-    requirements = pack_lock.requirements(path, [*header.dependencies, *merged.pop("with", [])])
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    pack_lock.check_python(path, header.requires_python)
     real = path.resolve()
     collector = FileCollector(Path.cwd(), real)
     found = imports.walk(path, tree, collector)
     args = list(args)
     for word in args:
         collector.take_argument(word)
-    wanted = [*requirements, *implied.requirements([path, *found.files])]
-    imports.check_before(path, found, wanted)
-    lock = pack_lock.resolve(wanted, python, cache) if wanted else None
-    if lock is not None:
-        imports.check_after(path, found, requirements, lock)
-    notes: list[str] = []
+    needed = implied.requirements([path, *found.files])
+    wanted = Wanted(path, header, options, needed, found.foreign, found.mentioned)
+    shipment = pack_packages(wanted, staging, cache, peers_index)
+    notes = shipment.notes
     words = dict.fromkeys(word.partition("=")[0] for word in args)
     check_misplaced([word for word in words if word in option_names], [path, *found.files], notes)
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
     inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
-    merged.pop("files", None)
+    for name in ("files", "with", "requirements"):
+        merged.pop(name, None)
     input_files = pack_inputs.find(inputs, real.parent, notes)
     placed = pack_inputs.placed(input_files)
     stdin = merged.get("stdin")
@@ -183,8 +180,9 @@ def pack(
         script=snapshot.name(real),
         argv=args,
         code=str(staging / "code.tar"),
-        python=python,
-        lock=lock,
+        python=shipment.python,
+        lock=shipment.lock,
+        wheels=shipment.wheels,
         manifest=str(staged.manifest) if staged else None,
         pack_paths=[str(pack_path) for pack_path in staged.packs] if staged else [],
         env=merged.pop("env", {}),
@@ -196,7 +194,7 @@ def pack(
         unsent=_write_unsent(snapshot, staging),
         # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
         # earlier release would reject before the call could declare its need.
-        needs=[features.GPUS] if "gpus" in merged else [],
+        needs=[features.GPUS] * ("gpus" in merged) + shipment.needs,
     )
 
 

@@ -29,6 +29,13 @@ class Project:
     root: Path
     files: frozenset[str]
     """The names of those files in `MARKS` that the folder has, and that can be trusted."""
+    owners: frozenset[int]
+    """The ids of the users whose files are trusted."""
+
+    def at(self, folder: Path) -> Project | None:
+        """Return the project in another folder, if that has files of the trusted users."""
+        files = frozenset(name for name in MARKS if _owner(folder / name) in self.owners)
+        return Project(folder, files, self.owners) if files else None
 
     @property
     def pyproject(self) -> dict[str, Any]:
@@ -65,13 +72,12 @@ def find(script: Path) -> Project | None:
 
     The search doesn't leave a Git repository.
     """
-    owners = {0, os.getuid(), _owner(script)}
-    for start in (script.absolute().parent.resolve(), Path.cwd()):
+    folder = script.absolute().parent.resolve()
+    trusted = Project(folder, frozenset(), frozenset({0, os.getuid(), _owner(script) or 0}))
+    for start in (folder, Path.cwd()):
         for folder in (start, *start.parents):
-            if files := frozenset(
-                name for name in MARKS if _owner(folder / name) in owners - {None}
-            ):
-                return Project(folder, files)
+            if project := trusted.at(folder):
+                return project
             if os.path.exists(folder / ".git"):
                 break
     return None
@@ -95,11 +101,7 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
         # If the activated environment has its own `grid`, then either we are that program, or the
         # user has passed it over on purpose by typing the path of another.
         prefixes.append(own.prefix if os.path.exists(f"{active}/bin/grid") else Path(active))
-    if project is not None and _owner(project.root / ".venv") in (
-        0,
-        os.getuid(),
-        *(_owner(project.root / name) for name in project.files),
-    ):
+    if project is not None and _owner(project.root / ".venv") in project.owners:
         prefixes.append(project.root / ".venv")
     found = (
         own if prefix.resolve() == own.prefix.resolve() else _environment(prefix)

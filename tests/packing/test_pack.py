@@ -15,7 +15,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grid.ipc import patterns
-from grid.packing import lock
 from grid.packing.pack import PackError, Submission, pack
 
 
@@ -142,7 +141,7 @@ def test_archive_is_a_picture_of_the_folders(desk: Path, monkeypatch: pytest.Mon
             "# /// script\n# dependencies = ['two words']\n# ///\n",
             "'two words' is not a valid requirement",
         ),
-        ("# /// script\n# dependencies = ['./here']\n# ///\n", "is not a valid requirement"),
+        ("# /// script\n# dependencies = ['./here']\n# ///\n", "no such package: ./here"),
     ],
 )
 def test_what_is_wrong_is_one_line(desk: Path, text: str, message: str) -> None:
@@ -278,53 +277,6 @@ def test_a_grid_py_in_the_way(desk: Path) -> None:
     error = refused(desk, "import grid\n")
     assert "grid.py shadows" in str(error)
     assert error.hint == "rename it"
-
-
-# ---- dependencies ----
-
-LOCK = "numpy==2.0.0 \\\n    --hash=sha256:00\npillow==11.0\nsix==1.16 ; python_version < '4'\n"
-
-
-def test_declared_imports_are_accepted_and_the_lock_is_remembered(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    asked = []
-
-    def compile_(uv: str, text: str, python: str, *options: str) -> str:
-        asked.append(text)
-        return LOCK
-
-    monkeypatch.setattr(lock, "_compile", compile_)
-    text = "# /// script\n# dependencies = ['numpy>=2', 'peergrid']\n# ///\nimport numpy as np, six\nfrom PIL import Image\n"
-    for _ in range(2):
-        assert packed(desk, text, **{"with": ["Pillow"]}).lock == LOCK
-    assert asked == ["Pillow\nnumpy>=2\n"]
-
-
-def test_import_that_no_declared_package_brings(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lock, "_compile", lambda *_: LOCK)
-    error = refused(desk, "import numpy\nimport nosuch\n", **{"with": ["numpy"]})
-    assert "job.py:2 imports nosuch, which" in str(error)
-
-
-def test_package_of_another_name_gets_the_benefit_of_the_doubt(
-    desk: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(lock, "_compile", lambda *_: LOCK + "strange-name==1\n")
-    packed(desk, "import numpy\nimport nosuch\n", **{"with": ["numpy", "strange-name"]})
-
-
-def test_uv_says_no(desk: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    fake = tmp_path / "uv"
-    fake.write_text(
-        "#!/bin/sh\nprintf 'error: No solution found when resolving dependencies\\n  cause: Because x\\n' >&2\nexit 1\n"
-    )
-    fake.chmod(0o755)
-    monkeypatch.setattr(lock, "_find_uv", lambda: str(fake))
-    error = refused(desk, "import x\n", **{"with": ["x>9"]})
-    assert str(error) == "the dependencies (x>9) can't be resolved: Because x"
 
 
 # ---- inputs ----

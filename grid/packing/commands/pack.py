@@ -19,20 +19,21 @@ import re
 import shlex
 import shutil
 import stat
-import sys
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, auto_files, imports, inputs, lock
+from grid.packing import archive, auto_files, imports, inputs
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
 from grid.packing.pack import Submission, check_misplaced, check_outside, merge_options
+from grid.packing.packages.choose import Wanted
+from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.protocol import features
 
@@ -58,18 +59,20 @@ def pack_command(
     options: Mapping[str, Any],
     staging: Path,
     option_names: Container[str] = (),
+    peers_index: Callable[[], str] | None = None,
 ) -> Submission:
     """Write the files of a job of commands to the folder `staging`, and return its submission.
 
-    The program runs once for each of `items`, or just once if that is None. `options` and
-    `option_names` are as for `pack`, and `options` must include the job's "name". Raises PackError.
+    The program runs once for each of `items`, or just once if that is None. The other arguments
+    are as for `pack`, and `options` must include the job's "name". Raises PackError.
     """
     cwd, notes = Path.cwd(), list[str]()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
-    python = f"{sys.version_info.major}.{sys.version_info.minor}"
     specs = [(spec, cwd) for spec in options.get("files") or ()]
-    merged, locked, code = _python_needs(program, options, collector, python, specs)
+    merged, wanted, code = _python_needs(program, options, collector, specs)
+    shipment = pack_packages(wanted, staging, peers_index=peers_index)
+    notes += shipment.notes
     template = None if items is None else Template(program.words)
     _collect(program, collector, template is not None)
     if code:
@@ -123,14 +126,16 @@ def pack_command(
     for path in large if template else ():
         names[patterns.manifest_name(f"../{snapshot.name(Path(path))}")] = path
     staged = inputs.stage(names, (), staging)
-    merged.pop("files", None)
+    for name in ("files", "with", "requirements"):
+        merged.pop(name, None)
     return Submission(
         name=str(merged.pop("name")),
         script=SCRIPT,
         argv=[name for name in program.required if not (template and PLACEHOLDER.search(name))],
         code=str(staging / "code.tar"),
-        python=python,
-        lock=locked,
+        python=shipment.python,
+        lock=shipment.lock,
+        wheels=shipment.wheels,
         manifest=str(staged.manifest),
         pack_paths=[str(path) for path in staged.packs],
         env=merged.pop("env", {}),
@@ -138,7 +143,7 @@ def pack_command(
         notes=notes,
         cwd=snapshot.name(cwd),
         lay_out=True,
-        needs=[features.COMMANDS],
+        needs=[features.COMMANDS, *shipment.needs],
     )
 
 
@@ -146,21 +151,19 @@ def _python_needs(
     program: Program,
     options: Mapping[str, Any],
     collector: FileCollector,
-    python: str,
     specs: list[tuple[str, Path]],
-) -> tuple[dict[str, Any], str | None, list[Path]]:
-    """Return the job's options, its lock file, and the files of its code.
+) -> tuple[dict[str, Any], Wanted, list[Path]]:
+    """Return the job's options, the packages that it wants, and the files of its code.
 
     A Python script brings its modules, and the packages and options in its header. The header's
-    files are added to `specs`. Any other program gets only the packages of `--with`.
+    files are added to `specs`. Any other program gets only the packages of `--with` and `-r`.
     """
     script, merged, found = collector.script, dict(options), imports.Imports()
-    declared: Iterable[str] = ()
+    header = script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
-        lock.check_python(script, header.requires_python)
-        merged, declared = merge_options(header.options, options), header.dependencies
+        merged = merge_options(header.options, options)
         specs += [(spec, script.parent) for spec in header.options.get("files", ())]
         if merged.get("stdin"):
             merged["stdin"] = str(script.parent / merged["stdin"])
@@ -171,12 +174,8 @@ def _python_needs(
                 "have the script call grid.map, and submit it by itself",
             )
     shown = Path(os.path.relpath(script))
-    wanted = lock.requirements(shown, [*declared, *merged.pop("with", ())])
-    imports.check_before(shown, found, wanted)
-    locked = lock.resolve(wanted, python) if wanted else None
-    if locked is not None:
-        imports.check_after(shown, found, wanted, locked)
-    return merged, locked, [script, *found.files] if program.file else []
+    wanted = Wanted(shown, header, options, (), found.foreign, found.mentioned)
+    return merged, wanted, [script, *found.files] if program.file else []
 
 
 def _collect(program: Program, collector: FileCollector, has_items: bool) -> None:

@@ -12,6 +12,8 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
 from grid.ipc.secrets import tags as own_tags
@@ -61,10 +63,8 @@ class Commands:
         """Return the handlers, keyed by the method names that clients send."""
         about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
-        return {
-            method.__name__: method
-            for method in (self.submit, self.attach, self.secrets_changed, *following, *about_jobs)
-        }
+        starting = (self.index, self.submit, self.attach, self.secrets_changed)
+        return {method.__name__: method for method in (*starting, *following, *about_jobs)}
 
     async def secrets_changed(self, call: Call | None = None) -> Any:
         """Recompute this machine's tags after the user has added or removed a secret.
@@ -77,6 +77,17 @@ class Commands:
         return {}
 
     # ---- submitting ----
+
+    async def index(self, call: Call) -> Any:
+        """Return the fingerprint of this peer's default package index.
+
+        `grid submit` sends packages with the job if they come from an index that this peer lacks.
+        """
+        from grid.worker.processes import indexes, tools
+
+        env = tools.uv_variables()
+        found = await trio.to_thread.run_sync(indexes.configured, tools.uv_program(), env)
+        return {"fingerprint": found.fingerprint(env)}
 
     async def submit(self, call: Call) -> Any:
         """Create a job from the script and files that `grid submit` has prepared, and stream the

@@ -13,9 +13,8 @@ from pathlib import Path
 
 import pytest
 import trio
-from packaging.requirements import Requirement
 
-from grid.packing.lock import resolve
+from grid.packing.packages.resolver import Request, Resolver
 from grid.worker.processes.environment import EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.installer import Installer
 from grid.worker.processes.watch import Limits
@@ -145,7 +144,7 @@ async def test_uv_obeys_no_settings_that_others_have_left(
     (index.root / name).write_text(f'{table}\nrequired-version = "==0.0.1"')
     monkeypatch.chdir(index.folder)
     lock = index.wheel("a", {"a.py": ""})
-    assert "a==1" in resolve([Requirement("a")], python_minor(), index.root / "locks")
+    assert Resolver(cache=index.root / "locks").resolve(Request(["a"]))[0].pin == "a==1"
     assert (await index.install(lock) / "a.py").exists()
 
 

@@ -1,0 +1,294 @@
+"""Chooses the source of a job's packages.
+
+1. A script with a header gets the packages in its header, and those of `--with` and `-r`.
+2. A script without a header gets those of `--with` and `-r`, at the versions that its project pins.
+   If they provide all that it imports, it gets nothing else. A plain script thus stays light, even
+   beside a project with large packages.
+3. Otherwise it also gets all packages of the first of these that provides the missing modules:
+   `uv.lock`, `pyproject.toml`, `requirements.txt`. All are installed, as under `uv run`, because
+   libraries import each other in ways that the script's text doesn't show.
+4. If none of these files does, the imported packages and their dependencies are taken from the
+   environment in which the user works.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from grid.ipc.errors import PackError
+from grid.ipc.script_header import Header
+from grid.packing import project as projects
+from grid.packing.packages import provided, settings, sources, wheels
+from grid.packing.packages.installed import Installed
+from grid.packing.packages.pinned import OWN_NAME, Package
+from grid.packing.packages.resolver import Request, Resolver, name_of
+from grid.packing.packages.sources import Source
+
+
+@dataclass
+class Wanted:
+    """Everything that says which packages a job needs."""
+
+    script: Path
+    header: Header
+    options: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The options of the command line, of which "with" and "requirements" matter."""
+    implied: Sequence[str] = ()
+    """The requirements of `grid.sql`, if the script uses it."""
+    imported: Mapping[str, str] = field(default_factory=dict)
+    """Maps each module that a package must provide to the "file:line" of an import."""
+    optional: Collection[str] = ()
+    """The modules that the script imports only if they are installed."""
+    any_python: bool = True
+    """False if the job must run on this process's version of Python."""
+
+
+@dataclass
+class Choice:
+    """The packages of a job."""
+
+    resolver: Resolver
+    packages: list[Package] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    absent: dict[str, str] = field(default_factory=dict)
+    """The part of `Wanted.imported` that nothing provides."""
+
+
+def choose(wanted: Wanted, cache: Path | None = None) -> Choice:
+    """Return a job's packages. `cache` replaces the usual folder for cached choices.
+
+    Raises PackError if the requirements are invalid or can't be satisfied.
+    """
+    return _Chooser(wanted, Resolver(cache=cache) if cache else Resolver()).choose()
+
+
+class _Chooser:
+    def __init__(self, wanted: Wanted, resolver: Resolver) -> None:
+        self._wanted, self._resolver = wanted, resolver
+        self._script = wanted.script.absolute()
+        header = wanted.header
+        in_header = [*header.dependencies, *header.options.get("with", ())]
+        self._declared = [
+            *_requirements(in_header, self._script.parent),
+            *_requirements(wanted.options.get("with") or (), Path.cwd()),
+        ]
+        self._files = [Path(file).absolute() for file in wanted.options.get("requirements") or ()]
+        self._notes: list[str] = []
+        self._project = projects.find(self._script)
+
+    def choose(self) -> Choice:
+        wanted, resolver = self._wanted, self._resolver
+        header = wanted.header
+        where = f"in the header of {wanted.script}"
+        if not sources.allows(header.requires_python, platform.python_version(), where):
+            raise PackError(
+                f"{wanted.script} requires Python {header.requires_python}, "
+                f"but this grid runs {platform.python_version()}",
+                "submit the script from a machine that runs peergrid on a suitable Python version",
+            )
+        for file in self._files:
+            settings.text_of(file)
+        is_named = self._declared or wanted.implied or self._files
+        if not is_named and not wanted.imported:
+            return Choice(resolver)
+        resolver.settings = settings.combined(self._project, header.tool.uv, self._script.parent)
+        packages = self._add_named(self._pins()) if is_named else []
+        absent = self._absent_from_named(packages)
+        if absent and not header.exists and (found := self._from_surroundings(absent)):
+            packages, absent = self._add_named(found, keep_all=True) if is_named else found, {}
+        return Choice(resolver, packages, self._notes, absent)
+
+    # ---- packages that the user has named ----
+
+    def _pins(self) -> list[Package]:
+        """Return the versions that the named packages should have, if they allow them."""
+        if self._wanted.header.exists:
+            return sources.of_script(self._script, self._resolver)
+        names = {*map(name_of, (*self._declared, *self._wanted.implied))}
+        environment = self._environment(self._wanted.imported) if self._project else None
+        pins: dict[str, list[Package]] = {}
+        for source in self._sources(environment):
+            try:
+                found = source.read()
+            except PackError:
+                # Without the file, a private package's name would be looked up on the public index.
+                words = re.findall(r"[\w.-]+", settings.text_of(source.path))
+                if names & {*map(name_of, words)}:
+                    raise
+                continue
+            known = {*pins}
+            for package in found:
+                if package.name not in known:
+                    pins.setdefault(package.name, []).append(package)
+            if names <= pins.keys():
+                break
+        return [package for versions in pins.values() for package in versions]
+
+    def _add_named(self, pins: Sequence[Package], keep_all: bool = False) -> list[Package]:
+        """Return the named packages and their dependencies, preferring the versions in `pins`.
+
+        A pinned package that isn't public can only come from where it is pinned, unless the user
+        names another path or URL. If `keep_all` is true, the result includes all of `pins`.
+        """
+        resolver = self._resolver
+        named = [*self._declared, *self._wanted.implied]
+        direct = {name_of(text) for text in named if "@" in text}
+        private = [each for each in pins if not resolver.is_default(each)]
+        if self._wanted.header.exists:
+            # The header's own settings say where its packages come from.
+            private = []
+        request = Request(
+            named,
+            self._files,
+            preferred=[each for each in pins if each.version],
+            constraints=[each.exact for each in private if each.name not in direct],
+        )
+        found = resolver.resolve(request)
+        chosen: list[Package] = []
+        for package in found:
+            # The pinned entry knows the package's index, and its files for other platforms.
+            pin = next((each for each in private if each.name == package.name), None)
+            if pin is not None and package.name not in direct:
+                marker = {"marker": package.entry["marker"]} if "marker" in package.entry else {}
+                package = pin.changed(**marker)
+            chosen.append(package)
+        names = {package.name for package in found}
+        return [*chosen, *(each for each in pins if keep_all and each.name not in names)]
+
+    def _absent_from_named(self, packages: Sequence[Package]) -> dict[str, str]:
+        imported = self._wanted.imported
+        declared = {*map(name_of, self._declared)}
+        absent = provided.missing(imported, {*declared, *(each.name for each in packages)})
+        # A path or URL has the name "", which matches no import.
+        if provided.has_unexplained(imported, declared):
+            return {}
+        return self._absent_from(packages, absent) if self._files else absent
+
+    # ---- packages from the project or the environment ----
+
+    def _from_surroundings(self, absent: Mapping[str, str]) -> list[Package]:
+        """Return packages that provide the `absent` modules, or [] if none are found."""
+        environment = self._environment(absent)
+        self._choose_python(environment)
+        failure: PackError | None = None
+        for source in self._sources(environment):
+            try:
+                found = source.read()
+            except PackError as error:
+                failure = failure or error
+                continue
+            if self._absent_from(found, absent, environment):
+                continue
+            # The project's own code travels as source files, unless it has to be built.
+            assert self._project is not None
+            root, imported = self._project.root, set().union(*map(provided.candidates, absent))
+            found = [each for each in found if each.folder != root or each.name in imported]
+            if environment is not None and not source.is_lock:
+                found = self._without_namesakes(found, environment)
+            self._notes.append(f"packages come from {os.path.relpath(source.path)}")
+            return found
+        if environment is not None:
+            return self._from_environment(environment, absent, failure)
+        if failure is not None:
+            raise failure
+        return []
+
+    def _from_environment(
+        self, environment: Installed, absent: Collection[str], failure: PackError | None
+    ) -> list[Package]:
+        if unowned := {name.partition(".")[0] for name in absent if not environment.owners(name)}:
+            raise environment.not_on_index(sorted(unowned))
+        modules = (*self._wanted.imported, *self._wanted.optional)
+        names = environment.needed_by(set().union(*map(environment.owners, modules)))
+        # A requirement that says more than a name replaces the installed package.
+        names -= {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
+        found = environment.packages(names, self._resolver)
+        self._notes.append(
+            f"packages come from the environment {environment.environment.prefix}"
+            + (f", because {failure.message}" if failure else "")
+        )
+        return found
+
+    def _without_namesakes(self, found: list[Package], environment: Installed) -> list[Package]:
+        """Replace public packages by installed ones that only share their names.
+
+        A requirements file doesn't tell if the user has installed it with `pip --index-url`.
+        """
+        public = {each.name for each in found if self._resolver.is_default(each)}
+        own = environment.private(public, self._resolver)
+        replaced = {package.name for package in own}
+        return [*(each for each in found if each.name not in replaced), *own]
+
+    def _absent_from(
+        self,
+        packages: Sequence[Package],
+        absent: Mapping[str, str],
+        environment: Installed | None = None,
+    ) -> dict[str, str]:
+        """Return the modules in `absent` that `packages` lack. If names don't tell, files do."""
+        names = {package.name for package in packages}
+        if environment is not None:
+            return {name: absent[name] for name in absent if not environment.owners(name) & names}
+        absent = provided.missing(absent, names)
+        if not absent:
+            return {}
+        with contextlib.suppress(PackError):
+            folders = wheels.unpacked(self._resolver, packages).values()
+            modules = set().union(*map(provided.modules_in, folders))
+            return {name: absent[name] for name in absent if name.partition(".")[0] not in modules}
+        return {}
+
+    def _sources(self, environment: Installed | None) -> list[Source]:
+        preferred = environment.versions() if environment is not None else []
+        if self._project is None:
+            return []
+        return list(sources.of_project(self._project, self._resolver, preferred))
+
+    def _environment(self, modules: Collection[str]) -> Installed | None:
+        """Return the first of the user's environments that has all of these modules."""
+        found = map(Installed, projects.environments(self._project))
+        return next((each for each in found if all(map(each.has, modules))), None)
+
+    def _choose_python(self, installed: Installed | None) -> None:
+        """Give the job the Python of the user's environment, or else the project's."""
+        resolver, before = self._resolver, self._resolver.python
+        if not self._wanted.any_python:
+            return
+        if installed is not None and installed.environment.version != before:
+            version = installed.environment.version
+            if sources.is_supported(version):
+                resolver.python, resolver.interpreter = version, str(installed.environment.python)
+            else:
+                self._notes.append(
+                    f"warning: jobs can't use Python {version}, so this uses {before}"
+                )
+        elif self._project and (found := sources.python_of(self._project, resolver)):
+            resolver.python, resolver.interpreter = found
+        if resolver.python != before:
+            self._notes.append(f"the job runs on Python {resolver.python}")
+
+
+def _requirements(texts: Sequence[str], folder: Path) -> list[str]:
+    """Check requirements, make their paths absolute, and omit peergrid itself. Raises PackError."""
+    found = []
+    for text in texts:
+        is_file = text.endswith((".whl", ".tar.gz", ".zip")) and "@" not in text
+        if re.fullmatch(r"[\w+]+://\S+", text) or (name_of(text) and not is_file):
+            found.append(text)
+            continue
+        place, bracket, extras = text.partition("[")
+        path = folder / os.path.expanduser(place)
+        if not text or not path.exists():
+            is_path = is_file or "/" in text
+            raise PackError(
+                f"no such package: {text}" if is_path else f"{text!r} is not a valid requirement",
+                "write a package's name, as in --with 'numpy>=2', or a wheel's or folder's path",
+            )
+        found.append(path.resolve().as_uri() + bracket + extras)
+    return [text for text in found if name_of(text) != OWN_NAME]

@@ -1,0 +1,210 @@
+"""Takes a job's packages from an existing environment, such as the activated one.
+
+An environment records the names and versions of its packages, but not the indexes that they came
+from. A company's package may thus have the same name and version as a stranger's on PyPI. We
+therefore compare the installed files with those of the index's wheel. If they match, the job uses
+the index's package. Otherwise the installed files themselves travel as a wheel.
+
+That is not possible for a package that conda or the operating system has installed, because it
+may rely on libraries and programs outside of Python's folders. Such a package must be on the index.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import filecmp
+import json
+import re
+from collections.abc import Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+from typing import Final
+
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
+from grid.packing.packages import provided, wheels
+from grid.packing.packages.pinned import OWN_NAME, Package
+from grid.packing.packages.resolver import Request, Resolver
+from grid.packing.project import PythonEnvironment
+
+LOOKUPS_MAX: Final = 8
+"""The number of packages that are looked up on the index at the same time."""
+FOR_DEVELOPERS: Final = re.compile(r"test|dev|doc|lint|typ|bench|build|example|check")
+"""Matches the start of the names of extras that only a package's own developers need."""
+WRITTEN_BY_INSTALLERS: Final = re.compile(
+    r".*\.dist-info/(INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)|.*\.pyc"
+)
+
+
+class Installed:
+    """The packages in one environment."""
+
+    def __init__(self, environment: PythonEnvironment) -> None:
+        self.environment = environment
+
+    @cached_property
+    def distributions(self) -> dict[str, Distribution]:
+        """The environment's packages by their normalized names."""
+        found: dict[str, Distribution] = {}
+        for each in distributions(path=list(self.environment.sites)):
+            found.setdefault(canonicalize_name(each.metadata["Name"] or ""), each)
+        return {name: each for name, each in found.items() if name not in ("", OWN_NAME)}
+
+    def owners(self, module: str) -> set[str]:
+        """Return the names of the packages that provide a module, given by its dotted name."""
+        top = module.partition(".")[0]
+        return {name for name, modules in self._modules.items() if top in modules}
+
+    def has(self, module: str) -> bool:
+        """Return whether a module is installed, even if no package lists it as its own."""
+        top = module.partition(".")[0]
+        return any(top in provided.modules_in(Path(site)) for site in self.environment.sites)
+
+    def versions(self) -> list[Package]:
+        """Return the installed versions, in the form of preferences for the resolver."""
+        return [
+            Package({"name": name, "version": each.version})
+            for name, each in self.distributions.items()
+            if re.fullmatch(r"\d[\w.+!]*", each.version or "")
+        ]
+
+    def needed_by(self, names: Collection[str]) -> set[str]:
+        """Return these packages' names with those of their installed dependencies.
+
+        The optional dependencies of the named packages count too. pandas, for example, reads
+        Parquet files with PyArrow, although neither it nor the script requires PyArrow.
+        """
+        queue = [
+            (name, extra)
+            for name in names
+            for extra in ("", *self.distributions[name].metadata.get_all("Provides-Extra", []))
+            if not FOR_DEVELOPERS.match(extra)
+        ]
+        seen = set(queue)
+        for name, extra in queue:
+            for text in self.distributions[name].requires or ():
+                with contextlib.suppress(InvalidRequirement):
+                    needed = Requirement(text)
+                    other = canonicalize_name(needed.name)
+                    given = {"extra": extra, "python_version": self.environment.version}
+                    if other in self.distributions and (
+                        needed.marker is None or needed.marker.evaluate(given)
+                    ):
+                        new = {(other, each) for each in ("", *needed.extras)} - seen
+                        seen |= new
+                        queue += sorted(new)
+        return {name for name, _ in seen}
+
+    def packages(self, names: Collection[str], resolver: Resolver) -> list[Package]:
+        """Return the packages with these names, exactly as they are installed.
+
+        Raises PackError if one is not on the index, and can't travel either.
+        """
+        public = self._on_index(names, resolver)
+        others = sorted({*names} - public.keys())
+        if stuck := [name for name in others if not self._is_from_wheel(name)]:
+            raise self.not_on_index(f"{name} {self.distributions[name].version}" for name in stuck)
+        return [*public.values(), *(self._own(name, resolver) for name in others)]
+
+    def private(self, names: Collection[str], resolver: Resolver) -> list[Package]:
+        """Return those of the named packages that pip or uv has installed from elsewhere."""
+        names = [name for name in names if name in self.distributions and self._is_from_wheel(name)]
+        public = self._on_index(names, resolver)
+        return [self._own(name, resolver) for name in sorted({*names} - public.keys())]
+
+    def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
+        """Return those of the named packages that the index has with the same files, by name."""
+        names = [name for name in names if not self._is_direct(name)]
+
+        def look_up(*some: str) -> list[Package]:
+            pins = [f"{name}=={self.distributions[name].version}" for name in sorted(some)]
+            with contextlib.suppress(PackError):
+                return resolver.resolve(Request(pins, complete=True)) if pins else []
+            return []
+
+        def matching(*some: Package) -> list[Package] | None:
+            with contextlib.suppress(PackError):
+                # Nothing is built, because that would run the code of a possible stranger.
+                folders = wheels.unpacked(resolver, some, "--no-build")
+                return [each for each in some if self._matches(each.name, folders[each.name])]
+            return None
+
+        # uv gives up at the first package that it can't get, so each is then tried by itself.
+        with ThreadPoolExecutor(LOOKUPS_MAX) as pool:
+            found = look_up(*names) or [each for some in pool.map(look_up, names) for each in some]
+            same = matching(*found)
+            if same is None:
+                same = [each for some in pool.map(matching, found) for each in some or ()]
+        return {package.name: package for package in same}
+
+    def not_on_index(self, names: Iterable[str]) -> PackError:
+        """Return the error for packages that other machines can't get."""
+        installer = "conda" if self.environment.is_conda else "this system"
+        return PackError(
+            f"the script needs {series(names)} from {installer} (in {self.environment.prefix}), "
+            "which PyPI can't supply",
+            "name another version or source with --with, "
+            "or list what the job needs in a requirements.txt",
+        )
+
+    @cached_property
+    def _modules(self) -> dict[str, set[str]]:
+        return {
+            name: {*(each.read_text("top_level.txt") or "").split()}
+            | provided.modules_among(
+                line.partition(",")[0] for line in (each.read_text("RECORD") or "").splitlines()
+            )
+            for name, each in self.distributions.items()
+        }
+
+    def _is_from_wheel(self, name: str) -> bool:
+        each = self.distributions[name]
+        installer = (each.read_text("INSTALLER") or "").strip()
+        return installer not in ("conda", "debian", "rpm") and all(
+            map(each.read_text, ("WHEEL", "RECORD"))
+        )
+
+    def _is_direct(self, name: str) -> bool:
+        """Return whether a package is known to have come from a path or URL, and not an index."""
+        return self._is_from_wheel(name) and bool(
+            self.distributions[name].read_text("direct_url.json")
+        )
+
+    def _matches(self, name: str, folder: Path) -> bool:
+        """Return whether an installed package is the one whose wheel is unpacked in `folder`."""
+        each, files = self.distributions[name], wheels.files_in(folder)
+        tags = wheels.tags_in(next(folder.glob("*.dist-info/WHEEL")).read_text("utf-8"))
+        is_same_build = self._is_from_wheel(name) and tags == wheels.tags_in(
+            each.read_text("WHEEL") or ""
+        )
+        same = [
+            (installed := Path(str(each.locate_file(file)))).is_file()
+            and filecmp.cmp(installed, path)
+            for file, path in files.items()
+            if not file.partition("/")[0].endswith((".dist-info", ".data"))
+            and (is_same_build or file.endswith(".py"))
+        ]
+        # Another build of the same release has other binaries, and a few other Python files.
+        return all(same) if is_same_build else 2 * sum(same) >= len(same)
+
+    def _own(self, name: str, resolver: Resolver) -> Package:
+        """Return a package that travels as it is installed."""
+        each = self.distributions[name]
+        origin: Mapping[str, object] = json.loads(each.read_text("direct_url.json") or "{}")
+        if origin.get("dir_info") == {"editable": True}:
+            # Its installed files only point to its folder.
+            return resolver.resolve(Request([f"{name} @ {origin['url']}"], complete=True))[0]
+        files = {
+            file.as_posix(): path
+            for file in each.files or ()
+            if ".." not in file.parts
+            and not WRITTEN_BY_INSTALLERS.fullmatch(file.as_posix())
+            and (path := Path(str(file.locate()))).is_file()
+        }
+        wheel = wheels.zipped(files, resolver.cache.with_name("wheels"))
+        return Package({"name": name, "version": each.version}, wheel)

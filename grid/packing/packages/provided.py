@@ -1,0 +1,145 @@
+"""Checks that a job's packages provide the modules that its script imports.
+
+A package's name often differs from those of its modules, and only its files tell for certain. The
+first check therefore goes by names, and is lenient, because a false error would block a valid
+script.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib.metadata
+import os
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
+
+DISTRIBUTIONS = {
+    "attr": "attrs",
+    "Bio": "biopython",
+    "bs4": "beautifulsoup4",
+    "community": "python-louvain",
+    "Crypto": "pycryptodome pycrypto",
+    "cv2": (
+        "opencv-python opencv-python-headless opencv-contrib-python opencv-contrib-python-headless"
+    ),
+    "dateutil": "python-dateutil",
+    "docx": "python-docx",
+    "dotenv": "python-dotenv",
+    "faiss": "faiss-cpu faiss-gpu",
+    "fitz": "pymupdf",
+    "git": "gitpython",
+    "igraph": "python-igraph igraph",
+    "jose": "python-jose",
+    "jwt": "pyjwt",
+    "Levenshtein": "levenshtein",
+    "magic": "python-magic python-magic-bin file-magic",
+    "mpl_toolkits": "matplotlib",
+    "MySQLdb": "mysqlclient",
+    "nacl": "pynacl",
+    "OpenSSL": "pyopenssl",
+    "osgeo": "gdal",
+    "PIL": "pillow",
+    "pkg_resources": "setuptools",
+    "pptx": "python-pptx",
+    "psycopg2": "psycopg2-binary psycopg2",
+    "pylab": "matplotlib",
+    "pywt": "pywavelets",
+    "rapidjson": "python-rapidjson",
+    "ruamel": "ruamel-yaml",
+    "scikits": "scikit-learn",
+    "serial": "pyserial",
+    "skimage": "scikit-image",
+    "sklearn": "scikit-learn",
+    "slugify": "python-slugify",
+    "snappy": "python-snappy",
+    "socks": "pysocks",
+    "sqlalchemy": "sqlalchemy",
+    "umap": "umap-learn",
+    "usb": "pyusb",
+    "yaml": "pyyaml",
+    "zmq": "pyzmq",
+}
+"""Maps common modules to the distributions that provide them, with the most usual one first."""
+
+
+def candidates(name: str) -> set[str]:
+    """Return the canonical names of distributions that may provide a module."""
+    parts = name.split(".")
+    top = parts[0]
+    names: set[str] = {
+        canonicalize_name("-".join(parts[: count + 1])) for count in range(len(parts))
+    }
+    plain = canonicalize_name(top)
+    names |= {
+        f"python-{plain}",
+        f"py-{plain}",
+        f"py{plain}",
+        f"{plain}-python",
+        f"{plain}-py",
+        f"{plain}-binary",
+    }
+    names.update(DISTRIBUTIONS.get(top, "").split())
+    names.update(map(canonicalize_name, _installed().get(top, ())))
+    return names
+
+
+@functools.cache
+def _installed() -> Mapping[str, list[str]]:
+    """Return a map from each module installed here to the distributions that provide it."""
+    return importlib.metadata.packages_distributions()
+
+
+def suggestion(name: str) -> str:
+    """Return the distribution to declare for a module."""
+    top = name.partition(".")[0]
+    if top in DISTRIBUTIONS:
+        return DISTRIBUTIONS[top].split()[0]
+    owners = _installed().get(top)
+    return owners[0] if owners else canonicalize_name(top)
+
+
+def missing(imported: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+    """Return the part of `imported` that no package in `names` seems to provide.
+
+    `imported` maps the dotted names of modules to the "file:line" of an import.
+    """
+    provided = {name.partition(".")[0] for name in imported if candidates(name) & {*names}}
+    return {
+        name: where for name, where in imported.items() if name.partition(".")[0] not in provided
+    }
+
+
+def has_unexplained(imported: Iterable[str], declared: Collection[str]) -> bool:
+    """Return whether a declared package matches no import.
+
+    Such a package may provide a missing module under a name that we don't know.
+    """
+    return not {*declared} <= set().union(*map(candidates, imported))
+
+
+def modules_in(folder: Path) -> set[str]:
+    """Return the names of the top-level modules in a folder of installed packages."""
+    return modules_among(os.listdir(folder)) if folder.is_dir() else set()
+
+
+def modules_among(paths: Iterable[str]) -> set[str]:
+    """Return the names of the top-level modules that these relative paths belong to."""
+    tops = {path.partition("/")[0] for path in paths}
+    return {
+        top.partition(".")[0] for top in tops if top.isidentifier() or top.endswith((".py", ".so"))
+    }
+
+
+def undeclared(script: str, absent: Mapping[str, str]) -> PackError:
+    """Return the error for modules that nothing provides. `absent` maps them to "file:line"."""
+    listed = list(dict.fromkeys(name.partition(".")[0] for name in absent))
+    with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
+    return PackError(
+        f"{next(iter(absent.values()))} imports {series(listed)}, which the job doesn't declare",
+        f"grid submit {with_} {script}",
+    )

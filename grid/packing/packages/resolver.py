@@ -1,0 +1,299 @@
+"""Runs uv to choose the versions of a job's packages.
+
+The choice is made once, on the submitting machine, and for all platforms, so that every machine
+installs the same packages. uv never writes into the user's project.
+
+A choice that depends only on a list of requirements and on the default index is cached on disk.
+For `CACHE_S` seconds, the same requirements and settings then need no request to the index.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+import platformdirs
+import tomli_w
+from packaging.requirements import InvalidRequirement, Requirement
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.packing.packages import pinned, settings
+from grid.packing.packages.pinned import OWN_NAME, Package
+from grid.packing.project import PYPROJECT, Project
+from grid.worker.processes import indexes
+from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
+
+RESOLVE_S_MAX: Final = 300.0
+"""The time after which uv is assumed to hang. uv needs less even with an empty cache and a slow
+network.
+"""
+CACHE_S: Final = 24 * 3600.0
+"""The time for which a choice is reused. After it, unpinned packages pick up new releases."""
+CACHE_FILES_MAX: Final = 500
+MESSAGE_CHARS_MAX: Final = 600
+PYPI_FILES: Final = "https://files.pythonhosted.org/"
+
+
+@dataclass(frozen=True)
+class Request:
+    """The input of one resolution."""
+
+    requirements: Sequence[str] = ()
+    """Requirements such as "numpy>=2", paths and URLs."""
+    files: Sequence[Path] = ()
+    """Requirements files, or a project's `pyproject.toml`."""
+    preferred: Sequence[Package] = ()
+    """Versions that are chosen unless a requirement rules them out."""
+    constraints: Sequence[str] = ()
+    complete: bool = False
+    """True if the requirements list every package already, so that no dependencies are added."""
+
+
+@dataclass
+class Resolver:
+    """Runs uv for one job."""
+
+    python: str = f"{sys.version_info.major}.{sys.version_info.minor}"
+    """The job's minor version of Python."""
+    interpreter: str = sys.executable
+    """An interpreter of that version, with which uv builds packages."""
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    """The job's own settings of uv (see `settings.py`)."""
+    cache: Path = field(default_factory=lambda: platformdirs.user_cache_path("peergrid") / "locks")
+
+    @cached_property
+    def machine(self) -> Indexes:
+        """The indexes that this machine is configured to use."""
+        return indexes.configured(*self._uv)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A hash that identifies this process's default index (see `Indexes.fingerprint`)."""
+        return self.machine.fingerprint(self._uv[1])
+
+    def is_default(self, package: Package) -> bool:
+        """Return whether a package comes from PyPI or from this machine's default index."""
+        defaults = (PYPI, without_credentials(self.machine.default).rstrip("/"))
+        return bool(package.index and package.hashes) and package.index in defaults
+
+    def resolve(self, request: Request, project: Project | None = None) -> list[Package]:
+        """Return the packages that satisfy a request. Raises PackError.
+
+        If a `project` is given, all of its settings apply in place of the job's.
+        """
+        path = None if request.files else self._cache_file(request)
+        with contextlib.suppress(OSError, ValueError):
+            if path and 0 <= time.time() - path.stat().st_mtime < CACHE_S:
+                return pinned.read(path.read_text("utf-8"), self.cache)
+        found = self._resolve_with_pips_indexes(request, project)
+        if path and all(map(self.is_default, found)):
+            # A cache that can't be written only makes the next submission slower.
+            with contextlib.suppress(OSError):
+                self._remember(found, path)
+        return found
+
+    def export(self, folder: Path, *options: str) -> list[Package]:
+        """Return the packages in a lock file of uv, which `options` select. Raises PackError."""
+        words = ["export", "--format", "pylock.toml", "--no-header", "--prune", OWN_NAME, *options]
+        # pip's index is left out, or uv would take every lock that names PyPI for outdated.
+        return pinned.read(self.run([*words, "--python", self.interpreter], folder), folder)
+
+    def run(
+        self,
+        words: Sequence[str],
+        project: Path,
+        variables: Mapping[str, str] | None = None,
+        *,
+        cwd: Path | None = None,
+        timeout_s: float = RESOLVE_S_MAX,
+    ) -> str:
+        """Run uv with the settings in the folder `project`, and return its stdout.
+
+        Raises PackError, with uv's reason as its message.
+        """
+        uv, env = self._uv
+        try:
+            done = subprocess.run(
+                [uv, *words, "--project", str(project), "--color", "never"],
+                cwd=cwd or project,
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                encoding="utf-8",
+                errors="replace",
+                timeout=timeout_s,
+                env=env | dict(variables or {}),
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            raise PackError(
+                f"uv did not finish within {timeout_s:.0f} s", "is the package index reachable?"
+            ) from None
+        except OSError as error:
+            raise PackError(f"uv can't be started ({uv}): {error.strerror}") from None
+        # uv only warns about settings that it can't read, and goes on with the public index.
+        if done.returncode or "during settings discovery" in done.stderr:
+            raise PackError(_one_line(done.stderr.replace(f"{project}/", "")))
+        return done.stdout
+
+    @contextlib.contextmanager
+    def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
+        """Create a temporary project with the job's settings, and yield its folder."""
+        project = {"name": "grid-job", "version": "0", "dependencies": list(dependencies)}
+        with tempfile.TemporaryDirectory(prefix="grid-packages-") as name:
+            # A workspace of its own keeps uv from looking for one in the folders above.
+            tools = {"uv": {**self.settings, "workspace": {"members": []}}}
+            text = tomli_w.dumps({"project": project, "tool": tools})
+            Path(name, PYPROJECT).write_text(text, "utf-8")
+            yield Path(name).resolve()
+
+    @property
+    def index_variables(self) -> dict[str, str]:
+        """The variables that select pip's default index, if the job has none of its own."""
+        return {} if settings.names_default_index(self.settings) else dict(self.machine.variables)
+
+    @cached_property
+    def _uv(self) -> tuple[str, dict[str, str]]:
+        """The path of uv, and its environment variables."""
+        # The import is here because it loads trio, which jobs without packages needn't wait for.
+        from grid.worker.processes import tools
+
+        try:
+            return tools.uv_program(), tools.uv_variables()
+        except tools.EnvironmentFailed:
+            raise PackError(
+                "uv is not installed, and the script needs packages", "pip install uv"
+            ) from None
+
+    def _resolve_with_pips_indexes(
+        self, request: Request, project: Project | None
+    ) -> list[Package]:
+        """Resolve a request, and search pip's additional indexes if uv has no index at all."""
+        variables = self.index_variables
+        if own := settings.default_index_in(request.files):
+            return self._compile(request, project, variables | {"UV_DEFAULT_INDEX": own})
+        if not self.machine.pip_extra or settings.names_index(self.settings):
+            return self._compile(request, project, variables)
+        # pip takes the highest version on any index, so a stranger could outbid a private package.
+        # We try the additional indexes first, and the default only if they have no fitting version.
+        extra = {
+            "UV_INDEX": " ".join(self.machine.pip_extra),
+            "UV_INDEX_STRATEGY": "unsafe-first-match",
+        }
+        found = self._compile(request, project, variables | extra)
+        taken = [package for package in found if package.index and not self.is_default(package)]
+        if not taken:
+            return found
+        # If the additional indexes only had copies of public files, they are a partial mirror. The
+        # default index then serves the job better, because it has the files for all platforms.
+        with contextlib.suppress(PackError):
+            pins = Request([package.pin for package in taken], complete=True)
+            public = set().union(*(each.hashes for each in self._compile(pins, None, variables)))
+            if all(package.hashes & public for package in taken):
+                return self._compile(request, project, variables)
+        return found
+
+    def _compile(
+        self, request: Request, project: Project | None, variables: Mapping[str, str]
+    ) -> list[Package]:
+        # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
+        named = [text for text in request.requirements if name_of(text)]
+        with self.scratch_project(named) as folder:
+            lists = {
+                "unnamed.txt": [text for text in request.requirements if text not in named],
+                "constraints.txt": request.constraints,
+                "excludes.txt": [OWN_NAME],
+            }
+            for name, lines in lists.items():
+                (folder / name).write_text("".join(f"{line}\n" for line in lines), "utf-8")
+            words = ["pip", "compile", "--universal", "--no-header", "--no-annotate"]
+            words += ["--python", self.interpreter, "--python-version", self.python]
+            words += ["-c", f"{folder}/constraints.txt", "--excludes", f"{folder}/excludes.txt"]
+            words += [f"{folder}/{PYPROJECT}", f"{folder}/unnamed.txt", *map(str, request.files)]
+            words += ["--no-deps"] * request.complete
+            root = project.root if project else folder
+            cwd = project.root if project else Path.cwd()
+            # uv prefers the versions that its output file has already.
+            output = pinned.write(request.preferred, folder)
+            try:
+                self.run([*words, "-o", str(output)], root, variables, cwd=cwd)
+                found = pinned.read(output.read_text("utf-8"), folder)
+                origins = dict.fromkeys((package.name for package in found), PYPI)
+                urls = (file.get("url", "") for package in found for file in package.files)
+                if not all(url.startswith(PYPI_FILES) for url in urls):
+                    # Only uv's other format says which index a package is from.
+                    again = folder / "again.txt"
+                    again.write_text("".join(f"{each.pin}\n" for each in found if each.files))
+                    more = ["-o", str(again), "--emit-index-annotation"]
+                    origins = _origins(self.run([*words, *more], root, variables, cwd=cwd))
+            except PackError as error:
+                names = ", ".join([*request.requirements, *map(os.path.relpath, request.files)])
+                raise PackError(
+                    f"the dependencies ({without_credentials(names)}) can't be resolved: "
+                    f"{error.message}",
+                    error.hint,
+                ) from None
+        return [
+            package.changed(index=origins[package.name])
+            if package.files and origins.get(package.name)
+            else package
+            for package in found
+        ]
+
+    def _cache_file(self, request: Request) -> Path:
+        """Return the cache's file for a request, whose name depends on all that affects uv."""
+        uv, env = self._uv
+        variables = sorted(item for item in env.items() if item[0].startswith("UV_"))
+        shared = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
+        folders = (env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), *shared, "/etc")
+        files = [Path(env.get("UV_CONFIG_FILE", "")), *(Path(f, "uv/uv.toml") for f in folders)]
+        texts = [settings.text_of(file) for file in files if os.path.isfile(file)]
+        key = repr((request, self.python, self.settings, self.machine, uv, variables, texts))
+        return self.cache / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.toml"
+
+    def _remember(self, packages: Collection[Package], path: Path) -> None:
+        self.cache.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self.cache) as folder:
+            pinned.write(packages, Path(folder)).replace(path)
+        files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
+        for file in files[:-CACHE_FILES_MAX]:
+            file.unlink(missing_ok=True)
+
+
+def name_of(requirement: str) -> str:
+    """Return the normalized name in a requirement, or "" if it is a bare path or URL."""
+    try:
+        return canonicalize_name(Requirement(requirement).name)
+    except InvalidRequirement:
+        return ""
+
+
+def _origins(text: str) -> dict[str, str]:
+    """Map each package in the output of `--emit-index-annotation` to the URL of its index."""
+    found: dict[str, str] = {}
+    for name, url in re.findall(r"(?m)^([\w.-]+)==.*\n\s+# from (.+)$", text):
+        # Different platforms may get a package from different indexes. None then stands for all.
+        found[name] = url if found.get(name, url) == url else ""
+    return found
+
+
+def _one_line(text: str) -> str:
+    """Return uv's error message as one line, without progress lines, boxes and passwords."""
+    start = re.search(r"(?m)^\s*(error|\u00d7|warning: Failed to parse)", text)
+    cleaned = re.sub(r"[\u00d7\u2500-\u25ff]+", " ", text[start.start() if start else 0 :])
+    lines = [
+        re.sub(r"^(error|cause|warning):\s*", "", line.strip()) for line in cleaned.splitlines()
+    ]
+    joined = " ".join(line for line in lines if line and not line.startswith("No solution found"))
+    return without_credentials(" ".join(joined.split()))[:MESSAGE_CHARS_MAX] or "uv gave no reason"

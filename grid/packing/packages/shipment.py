@@ -1,0 +1,177 @@
+"""Turns a job's packages into its lock and the wheels that travel with it.
+
+A package is *public* if other machines can be expected to get it without us. That holds for PyPI,
+and for this machine's default index if this machine's peer uses the same one. A member that can't
+reach that index gets the files from the peer. An index that only the user's shell knows of doesn't
+count, because the peer could not get them either.
+
+The lock keeps the hashes of a travelling package's files on its index. A machine of another
+platform can then still install the package, if its own index has the very same files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import sysconfig
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from packaging.version import Version
+
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
+from grid.packing.packages import pinned, provided, wheels
+from grid.packing.packages.choose import Choice, Wanted, choose
+from grid.packing.packages.pinned import Package
+from grid.packing.packages.resolver import Resolver
+from grid.protocol import features
+from grid.worker.processes.indexes import PYPI, without_credentials
+
+COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
+"""Most machines that do a grid's work are of this platform. A submitter of another platform, such
+as a Mac, also sends the wheels for this one if the package's index has them.
+"""
+NAMES_SHOWN_MAX: Final = 8
+
+
+@dataclass
+class Shipment:
+    """The part of a submission that concerns packages. `Submission` describes the fields."""
+
+    python: str
+    lock: str | None = None
+    wheels: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    needs: list[str] = field(default_factory=list)
+
+
+def pack_packages(
+    wanted: Wanted,
+    staging: Path,
+    cache: Path | None = None,
+    peers_index: Callable[[], str] | None = None,
+) -> Shipment:
+    """Choose a job's packages, and ship them (see `choose` and `ship`).
+
+    Raises PackError also if no package provides a module that the script imports.
+    """
+    choice = choose(wanted, cache)
+    if choice.absent:
+        raise provided.undeclared(str(wanted.script), choice.absent)
+    return ship(choice, staging, peers_index)
+
+
+def ship(choice: Choice, staging: Path, peers_index: Callable[[], str] | None = None) -> Shipment:
+    """Write the wheels that travel into the folder `staging`, and return the job's lock.
+
+    `peers_index` returns the fingerprint of the default index of this machine's peer, or "" if that
+    is unknown. Raises PackError if a package can't be downloaded or built.
+    """
+    resolver, packages = choice.resolver, choice.packages
+    if not packages:
+        return Shipment(resolver.python, notes=choice.notes)
+    public = [each for each in packages if resolver.is_default(each)]
+    on_pypi = [each for each in public if each.index == PYPI]
+    if public != on_pypi and peers_index and peers_index() not in ("", resolver.fingerprint):
+        public = on_pypi
+    private = [each for each in packages if each not in public]
+    made = _made(resolver, private)
+    names = sorted(made)
+    made |= _built_from_source(resolver, [each for each in public if "wheels" not in each.entry])
+    shipment = Shipment(resolver.python, "", notes=list(choice.notes))
+    lines = []
+    for package in sorted(packages, key=lambda each: (each.name, each.version)):
+        # A package may be listed with one version for each platform.
+        own = [
+            wheel
+            for wheel in made.get(package.name, ())
+            if not package.version or Version(package.version) == Version(_version(wheel))
+        ]
+        staged = [_stage(wheel, staging / "wheels") for wheel in own]
+        shipment.wheels += map(str, staged)
+        versioned = package.changed(version=_version(own[0])) if own else package
+        lines.append(pinned.lock_line(versioned, map(_sha256, staged)))
+    shipment.lock = "".join(lines)
+    shipment.wheels = sorted({*shipment.wheels})
+    if names:
+        shown = names[:NAMES_SHOWN_MAX]
+        shown += [f"{len(names) - len(shown)} more"] * (len(names) > len(shown))
+        travel, them = ("travel", "them") if len(names) > 1 else ("travels", "it")
+        shipment.notes.append(
+            f"{series(shown)} {travel} with the job, so all members of the grid can read {them}"
+        )
+    # Peers of earlier releases may have this machine's indexes too, and can then take part.
+    machines = (resolver.machine.default, *resolver.machine.extra)
+    known = {without_credentials(url).rstrip("/") for url in machines if url}
+    if any(each.index not in known for each in private):
+        shipment.needs.append(features.WHEELS)
+    return shipment
+
+
+def _made(resolver: Resolver, packages: Sequence[Package]) -> dict[str, list[Path]]:
+    """Return the wheels of these packages by their names."""
+    made: dict[str, list[Path]] = {}
+    rest = []
+    for package in packages:
+        path = package.entry.get("archive", {}).get("path", "")
+        if wheel := package.wheel or (path.endswith(".whl") and Path(path)):
+            made.setdefault(package.name, []).append(wheel)
+        else:
+            rest.append(package)
+    for name, wheel in _fetched(resolver, rest).items():
+        made.setdefault(name, []).append(wheel)
+    for package in rest if sysconfig.get_platform() != "linux-x86_64" else ():
+        if "wheels" in package.entry and not any(map(_is_pure, made.get(package.name, ()))):
+            with contextlib.suppress(PackError):
+                options = ("--no-build", "--python-platform", COMMON_PLATFORM)
+                more = _fetched(resolver, [package], *options).values()
+                made.setdefault(package.name, []).extend(more)
+    return made
+
+
+def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> dict[str, list[Path]]:
+    """Return wheels for public packages that have none on their index.
+
+    Most machines refuse to build a package for another member. A wheel with compiled code is left
+    out, because it may need this machine's libraries. If the build fails here, it may yet succeed
+    on a machine that has a compiler.
+    """
+    made: dict[str, list[Path]] = {}
+    for package in packages:
+        with contextlib.suppress(PackError):
+            built = _fetched(resolver, [package])
+            made |= {name: [wheel] for name, wheel in built.items() if _is_pure(wheel)}
+    return made
+
+
+def _fetched(resolver: Resolver, packages: Sequence[Package], *options: str) -> dict[str, Path]:
+    return {
+        name: wheels.zipped(wheels.files_in(folder), resolver.cache.with_name("wheels"))
+        for name, folder in wheels.unpacked(resolver, packages, *options).items()
+    }
+
+
+def _stage(wheel: Path, folder: Path) -> Path:
+    try:
+        folder.mkdir(exist_ok=True)
+        return Path(shutil.copyfile(wheel, folder / wheel.name))
+    except OSError as error:
+        raise PackError(f"{os.path.relpath(wheel)} can't be packed: {error.strerror}") from None
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _version(wheel: Path) -> str:
+    return wheel.name.split("-")[1]
+
+
+def _is_pure(wheel: Path) -> bool:
+    return wheel.name.endswith("-any.whl")

@@ -1,0 +1,122 @@
+"""Makes the wheels that travel with a job.
+
+uv can download from private indexes, clone Git repositories and build folders, with all of the
+user's credentials. It can't save a wheel, however, and keeps only unpacked wheels in its cache. We
+therefore have uv install the packages into a temporary folder as symbolic links. The links lead to
+the unpacked wheels, which we zip again.
+
+The same files always give the same wheel, byte for byte. Machines thus keep reusing the
+environment that they have built for an earlier job.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import email
+import hashlib
+import os
+import shutil
+import tempfile
+import time
+import zipfile
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final
+
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
+from grid.packing import archive
+from grid.packing.packages import pinned
+from grid.packing.packages.pinned import Package
+from grid.packing.packages.resolver import Resolver
+
+FETCH_S_MAX: Final = 3600.0
+"""The time limit for downloading and building. It allows for gigabytes on a slow connection."""
+KEPT_S: Final = 7 * 24 * 3600.0
+"""A zipped wheel is removed from the cache if no job has used it for this long."""
+
+
+def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -> dict[str, Path]:
+    """Download or build packages, and return the folder of each unpacked wheel by its name.
+
+    A package is left out if its marker excludes this platform. `options` are passed to
+    `uv pip install`. Raises PackError.
+    """
+    if not packages:
+        return {}
+    with resolver.scratch_project() as folder:
+        words = ["pip", "install", "--no-deps", "--no-compile-bytecode", "--link-mode", "symlink"]
+        words += ["--python", resolver.interpreter, "--python-version", resolver.python, *options]
+        words += ["--target", f"{folder}/links", "-r", str(pinned.write(packages, folder))]
+        for package in packages:
+            # uv would build a folder again only if its pyproject.toml had changed.
+            words += ["--reinstall-package", package.name] * (package.folder is not None)
+        try:
+            resolver.run(words, folder, resolver.index_variables, timeout_s=FETCH_S_MAX)
+        except PackError as error:
+            names = series(sorted({package.name for package in packages}))
+            raise PackError(f"{names} can't be fetched or built: {error.message}") from None
+        return {
+            canonicalize_name(link.parent.name.partition("-")[0]): link.resolve().parents[1]
+            for link in folder.glob("links/*.dist-info/WHEEL")
+        }
+
+
+def files_in(folder: Path) -> dict[str, Path]:
+    """Return the files of an unpacked wheel by their names in the wheel."""
+    return {
+        path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()
+    }
+
+
+def zipped(files: Mapping[str, Path], cache: Path) -> Path:
+    """Return a wheel with these files, from the folder `cache` if it is there. Raises PackError."""
+    try:
+        stamps = [
+            (name, str(path), path.stat().st_size, path.stat().st_mtime_ns)
+            for name, path in sorted(files.items())
+        ]
+        folder = cache / hashlib.sha256(repr(stamps).encode()).hexdigest()[:32]
+        wheel = folder / _file_name(files)
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.utime(folder)
+        if not wheel.exists():
+            with tempfile.TemporaryDirectory(dir=folder) as work:
+                _write(Path(work, wheel.name), files)
+                Path(work, wheel.name).replace(wheel)
+    except OSError as error:
+        raise PackError(f"{error.filename or cache} can't be packed: {error.strerror}") from None
+    with contextlib.suppress(OSError):
+        for other in cache.iterdir():
+            if time.time() - other.stat().st_mtime > KEPT_S:
+                shutil.rmtree(other)
+    return wheel
+
+
+def tags_in(text: str) -> list[str]:
+    """Return the tags in the text of a wheel's file `WHEEL`, such as "py3-none-any"."""
+    return sorted(tag.strip() for tag in email.message_from_string(text).get_all("Tag", []))
+
+
+def _file_name(files: Mapping[str, Path]) -> str:
+    """Return the standard name of the wheel that has these files."""
+    info = next(name for name in files if name.split("/")[1:] == ["WHEEL"] and ".dist-info" in name)
+    name, _, version = info.partition(".dist-info")[0].rpartition("-")
+    tags = [tag.split("-") for tag in tags_in(files[info].read_text("utf-8")) or ["py3-none-any"]]
+    parts = (".".join(sorted(set(column))) for column in zip(*tags, strict=True))
+    return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"
+
+
+def _write(path: Path, files: Mapping[str, Path]) -> None:
+    with zipfile.ZipFile(path, "w") as wheel:
+        for name, source in sorted(files.items()):
+            with source.open("rb") as file:
+                archive.refuse_key(file.fileno(), source)
+                status = os.fstat(file.fileno())
+                info = zipfile.ZipInfo(name)
+                info.compress_type, info.file_size = zipfile.ZIP_DEFLATED, status.st_size
+                info.external_attr = (0o100755 if status.st_mode & 0o100 else 0o100644) << 16
+                with wheel.open(info, "w") as target:
+                    shutil.copyfileobj(file, target)

@@ -1,0 +1,1 @@
+"""Tests how the submitter chooses a job's packages, against indexes on loopback."""
