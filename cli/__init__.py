@@ -11,6 +11,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
+  `project_files.py` recognizes those that would choose a later submission's packages.
 """
 
 import sys

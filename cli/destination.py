@@ -7,6 +7,8 @@ malicious, so these rules apply:
   bounds, directly or through a symbolic link, is refused.
 - A startup file is one that a shell, git, an editor or Python would run or load automatically, such
   as `.bashrc`. Startup files are refused unless the destination is a new folder.
+- A project file, such as `pyproject.toml`, is never written where a later submission would obey it.
+  See `cli.project_files`.
 - A file is written under a temporary name and then renamed, so it never appears half written.
 - A new file or folder is created with the mode that the script asked for. The kernel then applies
   the user's umask, or the folder's default ACL and group. See `grid.ipc.umask`.
@@ -59,6 +61,26 @@ def home_folder() -> str:
     return os.path.realpath(os.path.expanduser("~"))
 
 
+def has_content(path: str, bodies: Iterable[bytes]) -> bool:
+    """Return whether `path` is a readable regular file that consists of exactly these chunks."""
+    if not os.path.isfile(path) or not os.access(path, os.R_OK):
+        return False
+    with open(path, "rb") as file:
+        # All chunks are consumed even after a difference, which ends the peer's stream cleanly.
+        differences = sum(file.read(len(body)) != body for body in bodies)
+        return not differences and not file.read(1)
+
+
+def new_folder(path: str) -> str:
+    """Create a folder at `path`, adding a number if that is taken, and return its path."""
+    made, number = path, 1
+    while os.path.lexists(made):
+        number += 1
+        made = f"{path}-{number}"
+    os.mkdir(made)
+    return made
+
+
 class Destination:
     """Writes files whose names are relative to the folder `into`.
 
@@ -92,15 +114,19 @@ class Destination:
             else path
         )
 
+    def real_path(self, path: str) -> str:
+        """Return the path at which `place` would put a file, with the links above it resolved."""
+        folder, name = os.path.split(path)
+        return os.path.join(self._real(folder), name)
+
     def is_run_automatically(self, path: str, base: str = "") -> bool:
         """Return whether `path` is a startup file or lies in a folder of startup files.
 
         The folder `base` and its ancestors are not checked, because the user chose that location.
         `base` defaults to the destination folder.
         """
-        folder, name = os.path.split(path)
         base = base or self._into
-        ways = {(path, base), (os.path.join(self._real(folder), name), self._real(base))}
+        ways = {(path, base), (self.real_path(path), self._real(base))}
         return any(self._is_startup(*way) for way in ways)
 
     def place(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> bool:

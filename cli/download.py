@@ -6,6 +6,7 @@ grid's daemon on this machine.
 
 Other machines choose the file names, so `cli.destination` checks each one before it writes the
 file. If it refuses some files, the others are still downloaded, and the command then fails.
+Project files, such as `pyproject.toml`, are not refused, but go into a new folder.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from cli.destination import Destination, home_folder, lies_within
+from cli.destination import Destination, has_content, home_folder, lies_within, new_folder
 from cli.display.console import console
 from cli.display.text import bar, clean, files_line, listed, plural
 from cli.errors import GRID_FAILED, Failure
+from cli.project_files import ProjectFiles
 from grid.ipc.control_client import Client
 from grid.protocol import limits, listing
 
@@ -135,7 +137,7 @@ def fetch_in_place(
         return common
 
     files = FileList(client, job, entries)
-    _fetch(client, job, files, files.names, here, bounds, fresh=False)
+    _fetch(client, job, files, files.names, here, bounds, [here, script_folder])
 
 
 def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix: str = "") -> None:
@@ -144,8 +146,14 @@ def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix
     Leading `../` components and `prefix` are removed from the names, unless removing them would
     give two files the same name.
     """
-    files = FileList(client, job, entries)
-    names = files.names
+    files, folder = FileList(client, job, entries), os.path.abspath(into)
+    names = _inside(files.names, prefix)
+    _fetch(client, job, files, names, folder, lambda name: folder, [os.curdir])
+
+
+def _inside(given: list[str], prefix: str = "") -> list[str]:
+    """Return names that don't lead out of a folder, as `fetch` describes."""
+    names = given
     while any(name.startswith("../") for name in names):
         names = [name.removeprefix("../") for name in names]
     shorter = [name.removeprefix(prefix) for name in names]
@@ -154,9 +162,8 @@ def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix
     # If two names differ only in their leading "../", removing it would make them collide. Each
     # "../" is then replaced by "up/" instead.
     if len(set(names)) < len(names):
-        names = [name.replace("../", "up/") for name in files.names]
-    folder = os.path.abspath(into)
-    _fetch(client, job, files, names, folder, lambda name: folder, fresh=not into.exists())
+        names = [name.replace("../", "up/") for name in given]
+    return names
 
 
 def _fetch(
@@ -166,29 +173,34 @@ def _fetch(
     names: list[str],
     into: str,
     bounds: Callable[[str], str],
-    *,
-    fresh: bool,
+    starts: Sequence[str],
 ) -> None:
     """Download `files` under `names`, which are relative to the folder `into`.
 
-    `bounds` returns the folder within which a name must stay. `fresh` is true if `into` does not
-    exist yet. In an existing folder, a file is refused if other programs would run it or read it as
-    settings. If files are refused, Failure is raised after the others have been written.
+    `bounds` returns the folder within which a name must stay. If `into` exists already, two kinds
+    of files stay out of it. Project files go into a new folder (`ProjectFiles` explains `starts`),
+    and files that other programs would run or read as settings are refused. If files are refused,
+    Failure is raised after the others have been written.
     """
     packs, destination = Packs(client, job), Destination(into, bounds)
+    fresh = not os.path.exists(into)
     written: list[str] = []
     refused: list[str] = []
     startup: list[str] = []
+    aside: dict[str, Entry] = {}
     size = 0
     try:
+        projects = ProjectFiles(into, () if fresh else names, starts)
         for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
-            mode = int(file.get("mode") or 0o666)
-            path = destination.path_of(name, mode)
-            if path is not None and not fresh and destination.is_run_automatically(path):
+            path = destination.path_of(name, _mode(file))
+            if path is None:
+                refused.append(clean(name))
+            elif not fresh and any(map(projects.includes, {path, destination.real_path(path)})):
+                if not has_content(path, packs.bodies(file)):
+                    aside[os.path.relpath(path, into)] = file
+            elif not fresh and destination.is_run_automatically(path):
                 startup.append(clean(name))
-            elif path is not None and destination.place(
-                path, mode, int(file.get("time_ns") or 0), packs.bodies(file)
-            ):
+            elif _place(destination, path, file, packs):
                 written.append(name)
                 size += int(file.get("size") or 0)
             else:
@@ -196,6 +208,8 @@ def _fetch(
             if done % FILES_BETWEEN_UPDATES == 0:
                 count = f"{done:,} of {plural(len(names), 'file')}"
                 console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
+        if aside:
+            refused += _set_aside(aside, new_folder(os.path.join(into, f"grid-{job[:8]}")), packs)
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
         raise Failure(
@@ -230,6 +244,32 @@ def _fetch(
         raise Failure(
             "output", message, f"get them with: grid result {job[:8]} -o DIR", status=GRID_FAILED
         )
+
+
+def _set_aside(files: Mapping[str, Entry], folder: str, packs: Packs) -> list[str]:
+    """Write project files into a new folder, say so, and return the names that were refused."""
+    destination = Destination(folder, lambda name: folder)
+    written: list[str] = []
+    refused: list[str] = []
+    for name, (given, file) in zip(_inside(list(files)), files.items(), strict=True):
+        path = destination.path_of(name, _mode(file))
+        is_written = path is not None and _place(destination, path, file, packs)
+        (written if is_written else refused).append(clean(given))
+    if written:
+        console.say(
+            f"{listed(written)} went into the new folder {clean(folder)}, "
+            "because a job must not choose the packages of your next submission",
+            "yellow",
+        )
+    return refused
+
+
+def _place(destination: Destination, path: str, file: Entry, packs: Packs) -> bool:
+    return destination.place(path, _mode(file), int(file.get("time_ns") or 0), packs.bodies(file))
+
+
+def _mode(file: Entry) -> int:
+    return int(file.get("mode") or 0o666)
 
 
 class Packs:

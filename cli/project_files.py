@@ -1,0 +1,102 @@
+"""Recognizes the output files that would choose the packages of a later submission.
+
+`grid submit` and uv look for project files, such as `pyproject.toml`, in the script's folder, in
+the working folder, and in the folders above those. A project file can name any index or package,
+and building a package runs its code outside the sandbox. `cli.download` therefore never lets a job
+write one there.
+
+`grid result` doesn't know where a job's script lies, and the next submission may be of another
+script. So any folder counts that had a script in or below it before the download. Other folders
+don't count, which lets a job save a model together with its `requirements.txt`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+NAMES: Final = re.compile(
+    r"(?<![^/])(pyproject\.toml|uv\.(lock|toml)|requirements[^/]*\.txt|pylock[^/]*\.toml"
+    r"|[^/]+\.py\.lock|\.python-versions?|\.venv)(?![^/])",
+    re.IGNORECASE,
+)
+"""Matches a project file's name within a path. Case is ignored, because some disks ignore it."""
+SCRIPT_ENDINGS: Final = ".py", ".ipynb"
+SEARCHED_ENTRIES_MAX: Final = 20_000
+"""A folder is assumed to contain a script if it has more entries than this in and below it. The
+search for one then takes some tens of milliseconds at most.
+"""
+
+
+class ProjectFiles:
+    """The places where a later submission would look for project files.
+
+    The download writes `names` below the folder `into`. Their folders are examined at once, before
+    the job's own scripts are among their contents. `starts` are the working folder and, if it is
+    known, the script's folder.
+    """
+
+    def __init__(self, into: str, names: Iterable[str], starts: Iterable[str]) -> None:
+        self._chosen = into + "/", os.path.realpath(into) + "/"
+        self._is_obeyed: dict[tuple[int, int], bool] = {}
+        """The verdict on each folder, by device and inode, since a folder can have many paths."""
+        self._new: set[str] = set()
+        """The real paths of the folders that the download creates for project files."""
+        self._linked: set[str] = set()
+        """The paths, in lower case, to which the user's project files are symbolic links."""
+        for start in starts:
+            for folder in _and_above(start):
+                with contextlib.suppress(OSError):
+                    self._is_obeyed[_identity(folder)] = True
+                    self._linked.update(
+                        os.path.realpath(folder / name).lower()
+                        for name in os.listdir(folder)
+                        if NAMES.fullmatch(name) and os.path.islink(folder / name)
+                    )
+        for name in filter(NAMES.search, names):
+            if "\0" not in name:
+                self.includes(os.path.normpath(os.path.join(into, name)))
+
+    def includes(self, path: str) -> bool:
+        """Return whether a later submission would obey a file at this absolute path."""
+        return path.lower() in self._linked or any(
+            self._is_searched(os.path.realpath(path[: found.start()]))
+            for found in NAMES.finditer(path)
+            # The user may have chosen a destination within a folder such as `.venv`.
+            if not any(each.startswith(path[: found.end()] + "/") for each in self._chosen)
+        )
+
+    def _is_searched(self, folder: str) -> bool:
+        if folder in self._new or not os.path.isdir(folder):
+            self._new.add(folder)
+            return False
+        if (key := _identity(folder)) not in self._is_obeyed:
+            self._is_obeyed[key] = _has_scripts(folder)
+        return self._is_obeyed[key]
+
+
+def _and_above(folder: str) -> list[Path]:
+    try:
+        path = Path(folder).absolute()
+    # The working folder has been removed.
+    except FileNotFoundError:
+        return []
+    return [path, *path.parents]
+
+
+def _identity(folder: str | Path) -> tuple[int, int]:
+    status = os.stat(folder)
+    return status.st_dev, status.st_ino
+
+
+def _has_scripts(folder: str) -> bool:
+    entries = 0
+    for _, folders, files in os.walk(folder):
+        entries += len(folders) + len(files)
+        if entries > SEARCHED_ENTRIES_MAX or any(name.endswith(SCRIPT_ENDINGS) for name in files):
+            return True
+    return False
