@@ -3,6 +3,10 @@
 `grid join --service` installs the unit, and `grid leave` removes it. A machine joins a grid with a
 secret invite. The invite must not appear in the unit file or in systemd's journal. The command
 therefore joins the grid before it starts the unit, so that the unit needs no invite.
+
+A service doesn't start from the user's shell, so the shell's settings are saved for it. Those of
+proxies and package indexes may contain passwords. They go into a private file in the peer's data
+folder, because a unit file is readable by everybody, and jobs never see that folder.
 """
 
 from __future__ import annotations
@@ -10,6 +14,8 @@ from __future__ import annotations
 import contextlib
 import getpass
 import hashlib
+import os
+import re
 import subprocess
 import sys
 import time
@@ -19,8 +25,9 @@ from typing import Any
 from cli.display.console import console
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
-from grid.platform import loader
+from grid.platform import loader, proxies
 from grid.platform.host import machine_id
+from grid.storage.blobs.disk import RealDisk, replace_file
 from grid.worker.gpu_devices import owner_variables
 
 START_S_MAX = 60.0
@@ -32,7 +39,8 @@ Description=peergrid: runs jobs of the grid this machine belongs to
 
 [Service]
 ExecStart={command}
-{environment}Delegate=cpu memory pids
+{environment}EnvironmentFile=-{settings}
+Delegate=cpu memory pids
 CPUWeight=20
 IOWeight=20
 Restart=on-failure
@@ -45,6 +53,15 @@ WantedBy=default.target
 """The service has a cgroup of its own, and nice values have no effect across cgroups. The weights
 therefore make it yield to the user's programs, which have 100. Within the service, the peer comes
 before its jobs (see `grid.worker.sandbox.kernel`).
+"""
+SETTINGS_FILE = "service.env"
+INDEX_VARIABLES = re.compile(
+    r"UV_(?!PUBLISH_|RUN_|INTERNAL_)\w+|PIP_\w+|NETRC|SSL_CLIENT_CERT"
+    r"|XDG_(CONFIG_HOME|CONFIG_DIRS|DATA_HOME|CACHE_HOME)",
+    re.ASCII,
+)
+"""Matches the variables that configure uv and pip, or locate their settings, logins and caches. A
+peer has no use for the token with which its owner publishes, or for the state of `uv run`.
 """
 
 
@@ -65,19 +82,42 @@ def unit_text(home: Home) -> str:
     because the peer reads the saved options from `home`.
     """
     words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
-    # This Python might fail to start without its library path, and the peer must keep to the GPUs
-    # that its owner has selected, so the unit sets those environment variables. `_quoted` doubles
-    # each "$", but systemd does not expand "$" in Environment=, so the doubling is undone.
+    # This Python might fail to start without its library path, the peer must keep to the GPUs that
+    # its owner has selected, and jobs find programs on the peer's PATH.
     variables = loader.variables(loader.library_path()) | owner_variables()
+    variables["PATH"] = os.pathsep.join(filter(os.path.isabs, os.get_exec_path())) or os.defpath
+    # `_quoted` doubles each "$", but systemd does not expand "$" in Environment=.
     settings = [_quoted(f"{name}={value}").replace("$$", "$") for name, value in variables.items()]
     environment = "".join(f"Environment={setting}\n" for setting in settings)
-    return UNIT.format(command=" ".join(map(_quoted, words)), environment=environment)
+    # systemd reads the value of EnvironmentFile= as a glob pattern, and removes no quotes from it.
+    pattern = re.sub(r"[][*?\\]", r"\\\g<0>", str(home.path / SETTINGS_FILE)).replace("%", "%%")
+    command = " ".join(map(_quoted, words))
+    return UNIT.format(command=command, environment=environment, settings=pattern)
+
+
+def save_settings(home: Home) -> None:
+    """Save this shell's proxy, certificate and index settings for the service, and name them."""
+    found = {name: value for name, value in os.environ.items() if INDEX_VARIABLES.fullmatch(name)}
+    found |= proxies.proxies(os.environ) | proxies.certificates(os.environ)
+    lines: dict[str, bytes] = {}
+    for name, value in sorted(found.items()):
+        # Double quotes work here as in a shell, and may span lines.
+        escaped = re.sub(r'["\\`$]', r"\\\g<0>", value)
+        try:
+            lines[name] = f'{name}="{escaped}"\n'.encode()
+        # systemd would reject the whole file.
+        except UnicodeEncodeError:
+            console.say(f"warning: the service won't have {name}, which is not UTF-8", "yellow")
+    replace_file(RealDisk(), home.path / SETTINGS_FILE, b"".join(lines.values()), 0o600)
+    console.say(f"The service keeps this shell's {', '.join(['PATH', *lines])}.", "dim")
 
 
 def _quoted(word: str) -> str:
     """Quote and escape a word for a systemd unit file."""
     for special, written in (("\\", "\\\\"), ('"', '\\"'), ("%", "%%"), ("$", "$$")):
         word = word.replace(special, written)
+    # Python represents a byte that is not UTF-8 by a surrogate, whose low bits are that byte.
+    word = re.sub("[\0-\x1f\udc80-\udcff]", lambda found: f"\\x{ord(found[0]) & 0xFF:02x}", word)
     return f'"{word}"'
 
 
@@ -115,7 +155,8 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
         home.settle(options)
     unit = unit_path(home)
     unit.parent.mkdir(parents=True, exist_ok=True)
-    unit.write_text(unit_text(home))
+    save_settings(home)
+    unit.write_text(unit_text(home), "utf-8")
     _systemctl("daemon-reload")
     _systemctl("enable", "--now", unit.name)
     if not _run("loginctl", "enable-linger"):
@@ -131,7 +172,8 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
 
 
 def remove(home: Home) -> bool:
-    """Remove the unit, and return whether there was one. A running peer is not stopped."""
+    """Remove the unit and its settings, and return whether there was one. The peer runs on."""
+    (home.path / SETTINGS_FILE).unlink(missing_ok=True)
     unit = unit_path(home)
     if not unit.exists():
         return False

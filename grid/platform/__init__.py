@@ -20,6 +20,7 @@ without them.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
+- `proxies.py` reads the variables that name this machine's proxies and certificates.
 - `resources.py` measures memory use.
 - `sockets.py` has helpers for Unix sockets.
 

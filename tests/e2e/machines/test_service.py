@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from cli.peer_process import service
+from grid.peer.home import Home
 from tests.e2e.grids import Grid, until
 
 pytestmark = [pytest.mark.real]
@@ -37,6 +39,7 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
         "PATH": f"{programs}{os.pathsep}{os.environ['PATH']}",
         "XDG_CONFIG_HOME": str(tmp_path / "config"),
         "JOURNAL": str(journal),
+        "UV_INDEX_CORP_PASSWORD": "a decoy",
     }
     first, home = grid.found(), grid.home("with $pace %h")
     invite = first.invite
@@ -49,6 +52,7 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
         assert done.out.startswith("grid join - <<<grid1")
         assert "sudo loginctl enable-linger" in done.err
         (unit,) = (tmp_path / "config/systemd/user").iterdir()
+        assert "a decoy" in (home.home / service.SETTINGS_FILE).read_text()
         until(lambda: len(first.status()["peers"]) == 2, "it has joined")
         # The service creates no new invite, because the invite would appear in systemd's journal.
         grid.home().start(done.out.partition("<<<")[2].strip())
@@ -63,10 +67,46 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
         assert done.status == 0, done.err
         assert "grid join --service" in done.err
         assert not unit.exists()
+        assert not (home.home / service.SETTINGS_FILE).exists()
         until(lambda: not Path(f"/proc/{pid}").exists(), "the peer is gone")
     finally:
         if Path(f"/proc/{pid}").exists():
             os.killpg(pid, 9)
+
+
+def test_service_keeps_the_shells_settings_and_hides_their_passwords(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    kept = {
+        "https_proxy": "http://me:a decoy@proxy.invalid:3128",
+        "NO_PROXY": "",
+        "UV_INDEX_CORP_PASSWORD": "a decoy \"'`id` $HOME %h \\\n# é\\",
+        "PIP_INDEX_URL": "https://index.invalid/simple",
+    }
+    others = {"UV_PUBLISH_TOKEN": "x", "AWS_SECRET_ACCESS_KEY": "x", "PIP_LOG": "\udcff"}
+    shell = {"PATH": "/opt/my tools/5%:.:/a\nb", "SSL_CERT_FILE": "ca.pem"}
+    monkeypatch.chdir(tmp_path)
+    home = Home.open(tmp_path / "home [5%]", create=True)
+    file = home.path / service.SETTINGS_FILE
+    file.write_text('UV_OF_AN_EARLIER_INSTALLATION="1"')
+    file.chmod(0o644)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", kept | others | shell)
+        service.save_settings(home)
+        unit = service.unit_text(home)
+    assert '\nEnvironment="PATH=/opt/my tools/5%%:/a\\x0ab"\n' in unit
+    assert f"\nEnvironmentFile=-{tmp_path}/home \\[5%%\\]/service.env\n" in unit
+    assert file.stat().st_mode & 0o777 == 0o600
+    said = capfd.readouterr().err
+    assert "won't have PIP_LOG" in said
+    assert "decoy" not in unit + said
+    # systemd treats the file's double quotes as a shell does.
+    command = ["/bin/sh", "-ac", '. "$0"; unset PWD SHLVL; env -0', file]
+    pairs = subprocess.check_output(command, env={}, encoding="utf-8").split("\0")
+    found = dict(
+        pair.split("=", 1) for pair in pairs if pair and not pair.startswith(("_=", "SHL"))
+    )
+    assert found == kept | {"SSL_CERT_FILE": f"{tmp_path}/ca.pem"}
 
 
 def test_machine_without_systemd(grid: Grid, tmp_path: Path) -> None:
