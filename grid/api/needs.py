@@ -8,19 +8,10 @@ the feature.
 
 from __future__ import annotations
 
-from weakref import WeakKeyDictionary
-
-from grid.api.channel.requests import Requests
 from grid.api.session.current import current
-from grid.ipc import wire
 
 GPUS = "gpus"
 """The name of `grid.protocol.features.GPUS`. Users' processes don't import that package."""
-
-_granted: WeakKeyDictionary[Requests, set[str]] = WeakKeyDictionary()
-"""The features that the leader has confirmed. They are kept per session (connection to the grid),
-because one process may run several jobs.
-"""
 
 
 def need(feature: str) -> None:
@@ -35,7 +26,5 @@ def need(feature: str) -> None:
     machine.
     """
     session = current()
-    granted = _granted.setdefault(session.requests, set())
-    if feature not in granted and session.in_process is None:
-        session.requests.ask(lambda number: wire.Need(number, feature))
-        granted.add(feature)
+    if session.in_process is None:
+        session.requests.need(feature)

@@ -56,6 +56,11 @@ USAGE: Final = "usage"
 WHEELS: Final = "wheels"
 """The peer installs the wheels that travel with a job (see `JobSpec.wheels`)."""
 
+COMPILED: Final = "compiled"
+"""The peer's workers apply a script's changes to its compiled modules and to the prototypes of
+ctypes functions. See `grid.api.settings.prototypes`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -68,6 +73,7 @@ ABILITIES: Final[dict[str, str]] = {
     DESCRIBE: "describe its resources",
     USAGE: "count its hours for `grid usage`",
     WHEELS: "install packages that travel with a job",
+    COMPILED: "pass the settings of compiled code on to tasks",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -30,6 +30,7 @@ from cloudpickle import cloudpickle
 from grid.api.analysis import purity
 from grid.api.errors import warn
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
 
@@ -53,6 +54,7 @@ _WRAPPERS = (
     property,
     types.MemberDescriptorType,
     types.GetSetDescriptorType,
+    FIELD,
 )
 _MISSING = object()
 _NOTHING = repeat(_MISSING)

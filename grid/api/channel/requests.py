@@ -41,6 +41,8 @@ class Requests:
         self._wait = wait
         self._count = 0
         self._replies: dict[int, wire.Reply | None] = {}
+        self._granted: set[str] = set()
+        """The features that the leader has confirmed."""
         self._changed = threading.Condition()
         self._error: GridError | None = None
         # This counter is part of each spool file's name, along with the process id. A restarted
@@ -81,6 +83,12 @@ class Requests:
         with self._changed:
             self._error = error
             self._changed.notify_all()
+
+    def need(self, feature: str) -> None:
+        """Declare that the job needs a feature, unless it has done so. See `grid.api.needs`."""
+        if feature not in self._granted:
+            self.ask(lambda number: wire.Need(number, feature))
+            self._granted.add(feature)
 
     def put(self, parts: Sequence[wire.Buffer], size: int) -> str:
         """Store `parts`, which total `size` bytes, as one blob. Return its hash in hex.

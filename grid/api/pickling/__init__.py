@@ -19,6 +19,7 @@ These files handle particular kinds of objects:
 - `definitions.py` collects the script's global names, and `main_module.py` builds a worker's
   `__main__` module from them.
 - `exceptions.py` pickles exceptions with their tracebacks.
+- `foreign.py` pickles the libraries, functions and types of ctypes.
 - `paths.py` keeps machine-specific paths and secrets out of pickles.
 - `reducers.py` covers objects of the standard library that pickle rejects.
 

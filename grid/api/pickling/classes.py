@@ -26,7 +26,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
-from grid.api.pickling import main_module
+from grid.api.pickling import foreign, main_module
 
 _namespace = ""
 _occurrences: dict[str, int] = {}
@@ -145,6 +145,9 @@ def settle_class(class_: type, state: Any) -> None:
         loading.states.setdefault(class_, []).append(state)
     if class_ not in _own and not main_module.keeps(class_):
         _contents.pop(class_, None)
+        # ctypes lets a structure's fields be set only once.
+        if isinstance(class_, tuple(foreign.NAMELESS_TYPES)) and "_fields_" in vars(class_):
+            state = {name: part for name, part in state[0].items() if name != "_fields_"}, state[1]
         cloudpickle._class_setstate(class_, state)
         if "reduce" in state[1]:
             copyreg.pickle(class_, state[1]["reduce"])

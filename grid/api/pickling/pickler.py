@@ -31,7 +31,7 @@ from typing import Any
 from cloudpickle import cloudpickle
 
 from grid.api.errors import warn
-from grid.api.pickling import classes, exceptions, main_module, paths, reducers
+from grid.api.pickling import classes, exceptions, foreign, main_module, paths, reducers
 
 _NAMELESS = frozenset(
     {
@@ -193,17 +193,19 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         # This is an instance of a subclass of ModuleType, such as the mpmath module.
         if isinstance(obj, types.ModuleType):
             return cloudpickle._module_reduce(obj)
+        if isinstance(obj, foreign.KINDS):
+            return foreign.reduce_object(obj)
         if not isinstance(obj, type):
             if isinstance(obj, types.FunctionType) and (
                 obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)
             ):
                 return NotImplemented
             return self._reduce_named(obj)
-        if obj in reducers.NAMELESS_TYPES:
-            return type, (reducers.NAMELESS_TYPES[obj],)
+        if obj in foreign.NAMELESS_TYPES:
+            return type, (foreign.NAMELESS_TYPES[obj],)
         if obj in _BUILTIN or cloudpickle._should_pickle_by_reference(obj):
             return super().reducer_override(obj)
-        return self._reduce_class(obj)
+        return foreign.reduce_type(obj) or self._reduce_class(obj)
 
     def _reduce_class(self, obj: type[Any]) -> Any:
         """Reduce a class that other processes can't import."""
@@ -253,9 +255,8 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 # Python recreates slot descriptors, so they must not be pickled. cloudpickle
                 # removes most of them, but misses those with private names.
                 del state[0][name]
-        for name in [name for name, part in state[0].items() if type(part).__name__ == "CField"]:
-            # ctypes recreates these descriptors from `_fields_`, so they are left out.
-            del state[0][name]
+        if isinstance(obj, tuple(foreign.NAMELESS_TYPES)):
+            foreign.prepare_class(state[0])
         registered = state[0].get("_abc_impl")
         if registered:
             registered.sort(key=lambda class_: (class_.__module__, class_.__qualname__))

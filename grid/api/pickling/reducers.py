@@ -19,7 +19,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import copyreg
-import ctypes
 import functools
 import importlib
 import os
@@ -195,25 +194,8 @@ def _reduce_context_variable(variable: contextvars.ContextVar[Any]) -> Reduced:
         return contextvars.ContextVar, (variable.name,)
 
 
-NAMELESS_TYPES = {type(kind): kind for kind in (ctypes.Structure, ctypes.Union)}
-"""These metaclasses can't be imported by name. Each maps to one class that has this metaclass. The
-metaclass is pickled as a call of `type` on that class.
-"""
-
-
-def _reduce_library(library: Any) -> Reduced:
-    """Reduce a ctypes library to its name and the signatures of its functions, as set by the
-    script.
-    """
-    functions = {
-        name: (function.restype, function.argtypes)
-        for name, function in vars(library).items()
-        if isinstance(function, ctypes._CFuncPtr)  # type: ignore[attr-defined]
-    }
-    return _load_library, (type(library), library._name, functions)
-
-
 def _load_library(kind: type, name: str | None, functions: dict[str, tuple[Any, Any]]) -> Any:
+    """Load a ctypes library from an earlier release's pickle. See `foreign.py` for today's."""
     library = kind(name)
     for function, (result, arguments) in functions.items():
         getattr(library, function).restype = result
@@ -491,7 +473,6 @@ TABLE |= {
     contextvars.ContextVar: _reduce_context_variable,
     os.DirEntry: lambda entry: (DirEntry, (entry.path,)),
     re.Match: _reduce_match,
-    ctypes.CDLL: _reduce_library,
     weakref.WeakKeyDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
     weakref.WeakValueDictionary: lambda mapping: (type(mapping), (dict(mapping.items()),)),
 }

@@ -69,6 +69,8 @@ class Functions:
         """
         states = {**process_state.capture(), **lost_updates.watched(function, given)}
         data = dump_function(function, states)
+        for feature in process_state.features(states):
+            self._requests.need(feature)
         pickled = data
         refs: tuple[str, ...] = ()
         name = function_name(function)

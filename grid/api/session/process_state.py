@@ -22,6 +22,7 @@ from grid.api.folders.layers import written
 from grid.api.pickling import definitions, main_module
 from grid.api.pickling.functions import States, unwrap, wrap
 from grid.api.settings import modules, process
+from grid.api.settings.prototypes import PROTOTYPES
 
 
 class Aspect(Protocol):
@@ -39,7 +40,13 @@ class Aspect(Protocol):
         """Apply `state` in a worker before a function is loaded. None means no differences."""
 
 
-ASPECTS: list[Aspect] = [folder.ASPECT, process.PROCESS, definitions.DEFINITIONS, modules.MODULES]
+ASPECTS: list[Aspect] = [
+    folder.ASPECT,
+    process.PROCESS,
+    definitions.DEFINITIONS,
+    modules.MODULES,
+    PROTOTYPES,
+]
 """All aspects, in the order in which a worker applies them."""
 FOR_CLOSED = (process.PROCESS,)
 """The aspects that can affect even a closed function. A closed function neither looks up names at
@@ -51,6 +58,14 @@ def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
     found = {aspect.name: aspect.capture() for aspect in ASPECTS}
     return {name: state for name, state in found.items() if state is not None}
+
+
+def features(states: States) -> list[str]:
+    """Return the protocol features without which a worker would ignore a part of `states`.
+
+    The names are those of `grid.protocol.features`. Users' processes don't import that package.
+    """
+    return ["compiled"] if PROTOTYPES.name in states or modules.MODULES.changes_compiled else []
 
 
 def changed(states: States, closed: bool = False) -> bool:

@@ -34,6 +34,7 @@ from grid.api.session import task_output
 from grid.api.session.function_table import Functions
 from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
+from grid.api.settings.prototypes import PROTOTYPES
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.segment_hints import Record
@@ -336,5 +337,5 @@ class Session:
                 # `join` raises RuntimeError for a thread that is still starting.
                 with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
-        for holder in (DEFINITIONS, MODULES, PROCESS):
+        for holder in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS):
             holder.release()

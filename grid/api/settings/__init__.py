@@ -11,4 +11,6 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `switches.py` covers libraries whose setters must not be patched, such as PyTorch and JAX.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
+- `compiled.py` tells `modules.py` when a module in C or Cython has been imported.
+- `prototypes.py` covers the ctypes functions that the job's own modules hold.
 """

@@ -6,7 +6,7 @@ that starts tasks) sends the differences from that state with its functions, and
 them. See `grid.api.session.process_state`. The rules are:
 
 - Only the job's own modules are covered, which are those beside the script or on PYTHONPATH.
-  `attributes.py` covers installed modules.
+  `attributes.py` covers installed modules. Compiled modules count too (see `compiled.py`).
 - A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
   with its earlier pickle, up to a size of a few megabytes.
 - If the script has reloaded a module, the module's new source code is sent.
@@ -32,6 +32,8 @@ from typing import Any, Final
 
 from grid.api import patches
 from grid.api.pickling.module_origin import is_own
+from grid.api.settings import compiled
+from grid.api.settings.prototypes import PROTOTYPES
 
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
@@ -178,7 +180,11 @@ class Modules:
     def __init__(self) -> None:
         self.on_import: Any = None
         """An optional callback, which is called with each module after its import or reload."""
+        self.changes_compiled = False
+        """True once `capture` has found a change in a compiled module."""
         self._imported: dict[str, _Imported] = {}
+        self._early: set[str] = set()
+        """The modules that were imported before `grid`. Their snapshots may include changes."""
         self._last: tuple[bytes | None, list[_Imported]] = None, []
         """The last result of `capture`, and snapshots of the modules at that time."""
         self._entered: Changes = {}
@@ -190,10 +196,11 @@ class Modules:
         source code runs in the module.
         """
 
-    def note(self, module: types.ModuleType) -> None:
+    def note(self, module: types.ModuleType, is_fresh: bool = True) -> None:
         """Take a snapshot of a module that was just imported or reloaded, if it is the job's own.
 
-        In a worker, also apply the current caller's changes to the module.
+        In a worker, also apply the current caller's changes to the module. `is_fresh` is False if
+        the import ended some time ago.
         """
         name = module.__name__
         if self.on_import is not None:
@@ -201,8 +208,14 @@ class Modules:
         if not is_own(getattr(module, "__file__", None)):
             return
         before = self._imported.get(name)
+        is_reloaded = before is not None and before.holder is module
+        # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
+        if is_reloaded and compiled.is_compiled(module):
+            return
         self._note(name, module)
-        if before is not None and before.holder is module:
+        if not is_fresh:
+            self._early.add(name)
+        if is_reloaded:
             with open(str(module.__file__), "rb") as file:
                 self._imported[name].source = file.read()
         elif name in self._sources:
@@ -210,6 +223,7 @@ class Modules:
         self._apply(
             {at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name}
         )
+        PROTOTYPES.note(module, is_fresh)
 
     def _note(self, name: str, module: types.ModuleType) -> None:
         self._imported[name] = _Imported(module)
@@ -219,7 +233,7 @@ class Modules:
 
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
-        self._imported, self._last = {}, (None, [])
+        self._imported, self._early, self._last = {}, set(), (None, [])
 
     def large_in(self, module: types.ModuleType) -> dict[str, Any]:
         """Return the values in `module` that are too large to check at every submit, by name."""
@@ -235,7 +249,7 @@ class Modules:
 
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes."""
-        changes: Changes = {}
+        changes = self._assigned_early()
         sources: dict[str, bytes] = {}
         seen = []
         for name, imported in list(self._imported.items()):
@@ -248,9 +262,26 @@ class Modules:
                 changes.update(
                     {(name, key): value for key, value in imported.differences().items()}
                 )
+        self.changes_compiled |= any(
+            compiled.is_compiled(sys.modules.get(owner.partition(":")[0])) for owner, _ in changes
+        )
         state = self._pickle(changes, sources)
         self._last = state, seen
         return state
+
+    def _assigned_early(self) -> Changes:
+        """Return the constants that the script may have assigned before it imported `grid`."""
+        if not self._early:
+            return {}
+        from grid.api.settings.attributes import assigned
+
+        found: Changes = {}
+        for target in assigned():
+            name, _, key = f"{target.imported}.{target.rest}".rpartition(".")
+            values = self._imported[name].values if name in self._early else {}
+            if key in values and _is_constant(values[key]):
+                found[name, key] = values[key]
+        return found
 
     def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
         if not changes and not sources:
@@ -342,11 +373,11 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     functions = dict(vars(builtins))
     copies: dict[str, types.ModuleType] = {}
 
-    def ended(module: types.ModuleType) -> None:
+    def ended(module: types.ModuleType, is_fresh: bool = True) -> None:
         if module.__name__ in _USED:
             copy = copies[module.__name__] = types.ModuleType(module.__name__)
             vars(copy).update(vars(module))
-        MODULES.note(module)
+        MODULES.note(module, is_fresh)
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
@@ -368,6 +399,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         co_filename="<frozen importlib._bootstrap_external>"
     )
     patches.replace("importlib.machinery.SourceFileLoader.exec_module", lambda _: exec_module)
+    compiled.watch(ended)
     for module in list(sys.modules.values()):
         if isinstance(module, types.ModuleType) and module.__name__ != "__main__":
-            ended(module)
+            ended(module, is_fresh=False)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 import sysconfig
@@ -15,22 +14,11 @@ import pytest
 from cli.peer_process.service import unit_text
 from grid.peer.home import Home
 from grid.platform import loader
+from tests.compiler import compile_c
 from tests.e2e.grids import NO_PACKAGES, Grid, runs
 from tests.program import PROGRAM
 
 pytestmark = pytest.mark.real
-
-
-def compile_c(target: Path, source: str, *options: str) -> None:
-    if not shutil.which("gcc"):
-        pytest.skip("there is no C compiler")
-    target.parent.mkdir(parents=True, exist_ok=True)
-    subprocess.run(
-        ["gcc", "-x", "c", "-", "-x", "none", "-o", target, *options],
-        input=source,
-        text=True,
-        check=True,
-    )
 
 
 def test_tasks_start_with_the_variables_that_the_script_started_with(grid: Grid) -> None:
