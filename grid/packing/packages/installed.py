@@ -34,8 +34,12 @@ from grid.packing.project import PythonEnvironment
 
 LOOKUPS_MAX: Final = 8
 """The number of packages that are looked up on the index at the same time."""
-FOR_DEVELOPERS: Final = re.compile(r"test|dev|doc|lint|typ|bench|build|example|check")
-"""Matches the start of the names of extras that only a package's own developers need."""
+FOR_DEVELOPERS: Final = re.compile(
+    r"test|dev|doc|lint|typ|bench|build|example|check|all|complete|full"
+)
+"""Matches the start of the names of extras that only a package's own developers need, and of
+those that combine all other extras.
+"""
 WRITTEN_BY_INSTALLERS: Final = re.compile(
     r".*\.dist-info/(INSTALLER|REQUESTED|direct_url\.json|uv_\w+\.json)|.*\.pyc"
 )

@@ -65,7 +65,12 @@ class Package:
     @property
     def pin(self) -> str:
         """A requirement that only this version satisfies."""
-        return f"{self.name}=={self.version}"
+        return f"{self.name}=={self.version}{self.condition}"
+
+    @property
+    def condition(self) -> str:
+        """The end of a requirement that limits it to the package's platforms, or ""."""
+        return f" ; {self.entry['marker']}" if "marker" in self.entry else ""
 
     @property
     def exact(self) -> str:
@@ -79,7 +84,7 @@ class Package:
             url = f"{place['type']}+{url}@{place['commit-id']}"
         if place.get("subdirectory"):
             url += f"#subdirectory={quote(place['subdirectory'])}"
-        return f"{self.name} @ {url}" + (f" ; {entry['marker']}" if "marker" in entry else "")
+        return f"{self.name} @ {url}{self.condition}"
 
     def changed(self, **values: Any) -> Package:
         """Return a copy with these values in its table."""
@@ -109,7 +114,6 @@ def write(packages: Iterable[Package], folder: Path) -> Path:
 
 def lock_line(package: Package, more_hashes: Iterable[str] = ()) -> str:
     """Return the package's part of a job's lock."""
-    marker = f" ; {package.entry['marker']}" if "marker" in package.entry else ""
     hashes = sorted({*package.hashes, *more_hashes}) or [NO_FILE]
-    lines = [f"{package.name}=={package.version or 0}{marker}"]
+    lines = [f"{package.name}=={package.version or 0}{package.condition}"]
     return " \\\n    ".join([*lines, *(f"--hash=sha256:{each}" for each in hashes)]) + "\n"

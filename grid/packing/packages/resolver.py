@@ -43,6 +43,7 @@ CACHE_S: Final = 24 * 3600.0
 """The time for which a choice is reused. After it, unpinned packages pick up new releases."""
 CACHE_FILES_MAX: Final = 500
 MESSAGE_CHARS_MAX: Final = 600
+SCRATCH_NAME: Final = "grid-job"
 PYPI_FILES: Final = "https://files.pythonhosted.org/"
 
 
@@ -150,7 +151,7 @@ class Resolver:
     @contextlib.contextmanager
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
         """Create a temporary project with the job's settings, and yield its folder."""
-        project = {"name": "grid-job", "version": "0", "dependencies": list(dependencies)}
+        project = {"name": SCRATCH_NAME, "version": "0", "dependencies": list(dependencies)}
         with tempfile.TemporaryDirectory(prefix="grid-packages-") as name:
             # A workspace of its own keeps uv from looking for one in the folders above.
             tools = {"uv": {**self.settings, "workspace": {"members": []}}}
@@ -186,23 +187,40 @@ class Resolver:
         if not self.machine.pip_extra or settings.names_index(self.settings):
             return self._compile(request, project, variables)
         # pip takes the highest version on any index, so a stranger could outbid a private package.
-        # We try the additional indexes first, and the default only if they have no fitting version.
-        extra = {
-            "UV_INDEX": " ".join(self.machine.pip_extra),
-            "UV_INDEX_STRATEGY": "unsafe-first-match",
-        }
-        found = self._compile(request, project, variables | extra)
-        taken = [package for package in found if package.index and not self.is_default(package)]
-        if not taken:
+        # We take a package from an additional index if that knows its name. Such an index may also
+        # be a partial mirror, however. The default index then serves the job better, because it has
+        # all versions for all platforms.
+        extra = variables | {"UV_INDEX": " ".join(self.machine.pip_extra)}
+        try:
+            found = self._compile(request, project, extra)
+        except PackError:
+            as_pip = extra | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
+            found = self._compile(request, project, as_pip)
+            if any(self._is_namesake(each, extra) for each in found if self.is_default(each)):
+                raise
             return found
-        # If the additional indexes only had copies of public files, they are a partial mirror. The
-        # default index then serves the job better, because it has the files for all platforms.
-        with contextlib.suppress(PackError):
-            pins = Request([package.pin for package in taken], complete=True)
-            public = set().union(*(each.hashes for each in self._compile(pins, None, variables)))
-            if all(package.hashes & public for package in taken):
-                return self._compile(request, project, variables)
+        taken = [package for package in found if package.index and not self.is_default(package)]
+        if taken and self._are_public(taken):
+            return self._compile(request, project, variables)
         return found
+
+    def _is_namesake(self, package: Package, variables: Mapping[str, str]) -> bool:
+        """Return whether a private package has a public one's name, under uv's `variables`."""
+        try:
+            found = self._compile(Request([package.name], complete=True), None, variables)
+        except PackError:
+            return False
+        return not all(map(self.is_default, found)) and not self._are_public(found)
+
+    def _are_public(self, packages: Sequence[Package]) -> bool:
+        """Return whether the default index has the very same files as these packages."""
+        pins = Request([package.pin for package in packages], complete=True)
+        try:
+            public = self._compile(pins, None, self.index_variables)
+        except PackError:
+            return False
+        hashes = set().union(*(package.hashes for package in public))
+        return all(package.hashes & hashes for package in packages)
 
     def _compile(
         self, request: Request, project: Project | None, variables: Mapping[str, str]
@@ -296,4 +314,5 @@ def _one_line(text: str) -> str:
         re.sub(r"^(error|cause|warning):\s*", "", line.strip()) for line in cleaned.splitlines()
     ]
     joined = " ".join(line for line in lines if line and not line.startswith("No solution found"))
-    return without_credentials(" ".join(joined.split()))[:MESSAGE_CHARS_MAX] or "uv gave no reason"
+    joined = " ".join(joined.split()).replace(f"{SCRATCH_NAME} depends on", "the job needs")
+    return without_credentials(joined)[:MESSAGE_CHARS_MAX] or "uv gave no reason"

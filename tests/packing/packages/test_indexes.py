@@ -112,6 +112,7 @@ def test_pips_extra_index_wins_over_a_higher_public_version(desk, company, pip, 
     found = desk.packages("import acme", ACME, with_=["tool"])
     assert found == {"acme": "company", "tool": "public 2.0"}
     assert desk.travelling == ["acme"]
+    assert "acme>1" in str(desk.refused("import acme", with_=["acme>1"]))
 
 
 def test_pips_extra_index_that_only_mirrors_is_passed_over(desk, company, pip, monkeypatch):
@@ -119,6 +120,7 @@ def test_pips_extra_index_that_only_mirrors_is_passed_over(desk, company, pip, m
     wheel(company.folder, "tool", "public 1.0")
     assert desk.packages("import tool", with_=["tool"]) == {"tool": "public 2.0"}
     assert desk.travelling == []
+    assert desk.packages("import tool", with_=["tool>1"]) == {"tool": "public 2.0"}
 
 
 def test_jobs_default_index_wins_over_pips(desk, company, pip):
