@@ -10,6 +10,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
+- `libraries.py` finds the shared libraries that compiled files need.
 - `inputs.py` bundles the files that the user named with `--file`.
 - `unsent.py` lists the files near the script that are not sent.
 - `implied.py` adds the packages that `grid.sql` needs.

@@ -32,6 +32,7 @@ from pathlib import Path
 
 from grid.ipc import patterns
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
+from grid.platform.loader import LIBRARY_SUFFIX
 
 FILES_MAX = 20_000
 """The maximum number of files that are sent automatically. More would take seconds to unpack on
@@ -248,6 +249,10 @@ class FileCollector:
             return []
         for path in self._places(text, near):
             if self._is_there(path, text.startswith(ROOTED)):
+                return [path]
+        # Code that loads a shared library often leaves the suffix to the loading function.
+        for path in self._places(text + LIBRARY_SUFFIX, near):
+            if os.path.isfile(path) and self._allowed(path):
                 return [path]
         words = WORDS.split(text) if not text.startswith(ROOTED) else []
         if not 1 < len(words) <= WORDS_MAX:

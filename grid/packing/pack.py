@@ -28,7 +28,7 @@ from typing import Any
 
 from grid.ipc import script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, implied, imports, locale
+from grid.packing import archive, implied, imports, libraries, locale
 from grid.packing import auto_files as file_collector
 from grid.packing import inputs as pack_inputs
 from grid.packing import unsent as unsent_files
@@ -100,6 +100,8 @@ class Submission:
     """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
     `lock` lists its hash.
     """
+    platforms: list[str] = dataclasses.field(default_factory=list)
+    """The kinds of machine that can load the job's compiled code. Empty means any machine."""
 
 
 def pack(
@@ -191,6 +193,7 @@ def pack(
         cwd=snapshot.name(collector.cwd),
         lay_out=_opens_inputs_by_path(snapshot, collector, placed),
         left=snapshot.left,
+        platforms=libraries.platforms([*snapshot.files, *placed]),
         unsent=_write_unsent(snapshot, staging),
         # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
         # earlier release would reject before the call could declare its need.
@@ -304,6 +307,7 @@ def _snapshot(
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *inputs})
+    chosen += _add_libraries(collector, {*known, *chosen}, inputs, (included, omitted), notes)
     if included:
         notes.append("sent with the job: " + file_collector.listed(included))
     for group in omitted:
@@ -314,7 +318,9 @@ def _snapshot(
                 f"grid submit --file {shlex.quote(group.label.rstrip('/'))} "
                 f"{os.path.relpath(collector.script)}",
             )
-    for path in sorted({*modules} - {*map(Path, known)} - {*map(Path, inputs)}):
+    for path in sorted(
+        {*modules} - {*map(Path, (*known, *inputs, *(each.path for each in omitted)))}
+    ):
         omitted.append(
             Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
         )
@@ -346,6 +352,29 @@ def _snapshot(
     return archive.FolderSnapshot(
         folders, files, {*collector.folders, *left, *empty}, left_names, unsent
     )
+
+
+def _add_libraries(
+    collector: FileCollector,
+    packed: set[str],
+    inputs: Iterable[str],
+    groups: tuple[list[Group], list[Group]],
+    notes: list[str],
+) -> list[str]:
+    """Return the shared libraries that the job's files need, as far as they fit beside `packed`.
+
+    Each is added to one of the two lists in `groups`: the included files, or the omitted ones.
+    """
+    needed = libraries.neighbours([*packed, *inputs], collector.cwd, notes, collector.groups)
+    if not needed:
+        return []
+    sizes = {path: os.path.getsize(path) for path in needed}
+    taken, _ = archive.fit(sizes, archive.BYTES_MAX - sum(map(os.path.getsize, packed)))
+    included, omitted = groups
+    for path, size in sizes.items():
+        group = Group(path, os.path.relpath(path, collector.cwd), {path: size})
+        (included if path in taken else omitted).append(group)
+    return taken
 
 
 def _opens_inputs_by_path(

@@ -25,9 +25,9 @@ def platform_of(header: bytes) -> str:
     return f"{PLATFORM_MARK}Linux {processor}".rstrip()
 
 
-def why_foreign(requirement: str) -> str:
+def why_foreign(requirement: str, what: str = "the program") -> str:
     """Return why this machine doesn't meet a requirement from `platform_of`, or "" if it does."""
     here = f"{os.uname().sysname} {os.uname().machine}"
     if here.startswith(requirement.removeprefix(PLATFORM_MARK)):
         return ""
-    return f"the program is {requirement}, and this machine is {here}"
+    return f"{what} is {requirement}, and this machine is {here}"

@@ -16,6 +16,7 @@ from typing import Final
 from grid.platform.processes import initial_environment
 
 LIBRARY_PATH: Final = "DYLD_LIBRARY_PATH" if sys.platform == "darwin" else "LD_LIBRARY_PATH"
+LIBRARY_SUFFIX: Final = ".dylib" if sys.platform == "darwin" else ".so"
 _NEEDED_TO_START: Final = "LD_", "DYLD_", "PYTHONHOME"
 """The prefixes of the variables that decide whether an interpreter starts at all."""
 

@@ -171,6 +171,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The number of GPUs for each call of the script, unless the call says otherwise."""
     wheels: Annotated[tuple[WheelRef, ...], msgspec.Meta(max_length=WHEELS_MAX)] = ()
     """The packages of `lock` that other machines may be unable to get from an index."""
+    platforms: features.Names = ()
+    """The kinds of machine that can load the job's compiled code, such as "compiled for Linux
+    x86_64". Empty means any machine. Where a peer ignores this field, the code fails to load.
+    """
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -29,6 +29,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
+from grid.platform import executables
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
@@ -203,7 +204,7 @@ async def open_workspace(
 
     Raises:
 
-    - RefusedError if this peer refuses the job.
+    - RefusedError if this peer refuses the job, or can't load its compiled code.
     - EnvironmentFailed if the job's packages can't be installed.
     - WorkerStartError if the job's processes can't start, or its commands' program is missing.
     - PeerError if a file can't be downloaded.
@@ -211,6 +212,9 @@ async def open_workspace(
     """
     if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
         raise RefusedError(refusal.reason)
+    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
+    if foreign and all(foreign):
+        raise RefusedError(foreign[0])
     sealed = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     folder = services.new_folder() if sandbox_spec is None else sandbox_spec.folder

@@ -263,6 +263,7 @@ class Submissions:
             priority=priority,
             gpus=gpus,
             wheels=tuple(wheels),
+            platforms=msgspec.convert(submission.get("platforms") or (), features.Names),
         )
         return spec, blobs
 

@@ -1,0 +1,184 @@
+"""Finds the shared libraries that a job's compiled files need, so that they travel with the job.
+
+An ELF file names the libraries that it needs (`DT_NEEDED`), and may list folders in which to look
+for them, its run path. This module repeats the search of the dynamic loader, without executing
+anything. There are three outcomes for a needed library:
+
+- It belongs to the system or to an installed package. Every machine has its own, so it stays here.
+- It is found relative to the file that needs it (`$ORIGIN`), or to the working folder. It is sent,
+  and the libraries that it needs are searched for in turn.
+- It is found only through an absolute path or `LD_LIBRARY_PATH`. The job's folder has another path
+  on each machine, so sending the library would not help. The user is warned.
+
+The needs of Mach-O files, the format of macOS, are not followed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import sys
+from collections.abc import Container, Iterable, Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from grid.platform import executables, loader
+
+LIBRARY: Final = re.compile(r"\.(so(\.\d\w*)*|dylib)\Z")
+"""Matches the end of a shared library's name, as in "libcore.so.1"."""
+ORIGIN: Final = re.compile(r"\$ORIGIN\b|\$\{ORIGIN\}")
+SYSTEM: Final = re.compile(r"(/usr(/local)?)?/lib(32|64)?/|.*/(site|dist)-packages/")
+"""Matches the path of a library that belongs to the system or to an installed package."""
+HEADER_BYTES: Final = 20
+"""The length of a file's beginning that tells its format and its processor."""
+
+
+class _Needs(NamedTuple):
+    """The entries of an ELF file's dynamic section that direct the loader's search."""
+
+    names: list[str]
+    rpath: list[str]
+    """The older kind of run path. It precedes `LD_LIBRARY_PATH`, and is inherited."""
+    runpath: list[str]
+    """The newer kind. It follows `LD_LIBRARY_PATH`, isn't inherited, and disables `rpath`."""
+
+
+class _Place(NamedTuple):
+    """A path in the loader's search. `travels` is True if it is valid on other machines too."""
+
+    path: str
+    travels: bool
+
+
+def _header(path: str | Path) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            return file.read(HEADER_BYTES)
+    except OSError:
+        return b""
+
+
+def _read(path: Path) -> _Needs:
+    """Return the needs of an ELF file. A damaged file is just data, and needs nothing."""
+    # The import takes 40 ms, and few jobs have compiled files.
+    from elftools.elf.dynamic import DynamicSegment
+    from elftools.elf.elffile import ELFFile
+
+    try:
+        with path.open("rb") as file:
+            segments = ELFFile(file).iter_segments()
+            tags = [
+                tag
+                for part in segments
+                if isinstance(part, DynamicSegment)
+                for tag in part.iter_tags()
+            ]
+    # pyelftools raises many kinds of errors for damaged files.
+    except Exception:
+        tags = []
+    names, rpath, runpath = (
+        [getattr(tag, name) for tag in tags if hasattr(tag, name)]
+        for name in ("needed", "rpath", "runpath")
+    )
+    return _Needs(names, *([*filter(None, ":".join(each).split(":"))] for each in (rpath, runpath)))
+
+
+def _place(text: str, needer: Path, cwd: Path) -> _Place:
+    expanded = ORIGIN.sub(lambda _: str(needer.parent), text)
+    return _Place(os.path.join(cwd, expanded), not os.path.isabs(text))
+
+
+def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -> Iterator[_Place]:
+    """Yield the existing files that the loader would try for the library `name`, in its order."""
+    places = (
+        [_place(name, needer, cwd)]
+        if "/" in name
+        else [_Place(os.path.join(folder.path, name), folder.travels) for folder in folders]
+    )
+    platform = executables.platform_of(_header(needer))
+    for path, travels in places:
+        header = _header(path) if os.path.isfile(path) else b""
+        if header.startswith(executables.ELF) and executables.platform_of(header) == platform:
+            # The archive has no symbolic links, so ".." after one would lead elsewhere in it.
+            plain = os.path.normpath(path)
+            is_plain = os.path.exists(plain) and os.path.samefile(path, plain)
+            yield _Place(plain, travels) if is_plain else _Place(os.path.realpath(path), False)
+
+
+def _is_installed(path: str) -> bool:
+    return bool(SYSTEM.match(path)) or path.startswith(
+        os.path.join(sys.base_prefix, "lib/libpython")
+    )
+
+
+def neighbours(
+    files: Iterable[str], cwd: Path, notes: list[str], named: Container[str]
+) -> list[str]:
+    """Return the user's libraries that `files` need, directly or not, and that aren't among them.
+
+    All paths are absolute. A library has the name under which it is needed, even if that is a
+    symbolic link. A warning is added to `notes` for each library that other machines won't find.
+    `named` holds the files that the script mentions, and so may load by itself.
+    """
+    sent = set(files)
+    compiled = [
+        path
+        for path in sorted(sent)
+        if (LIBRARY.search(path) or os.access(path, os.X_OK))
+        and _header(path).startswith(executables.ELF)
+    ]
+    waiting: list[tuple[Path, list[_Place]]] = [(Path(path), []) for path in compiled]
+    variable = os.environ.get(loader.LIBRARY_PATH, "")
+    from_variable = [_Place(str(cwd / each), False) for each in variable.split(":") if variable]
+    found: dict[str, None] = {}
+    stranded: dict[str, Path] = {}
+    for needer, inherited in waiting:
+        needs = _read(needer)
+        rpath, runpath = ([_place(text, needer, cwd) for text in each] for each in needs[1:])
+        inherited = inherited if runpath else [*rpath, *inherited]
+        folders = [*from_variable, *runpath] if runpath else [*inherited, *from_variable]
+        for name in needs.names:
+            places = list(_candidates(name, folders, needer, cwd))
+            if not places or _is_installed(places[0].path):
+                continue
+            used = places[0].path
+            same = (path for path, travels in places if travels and os.path.samefile(path, used))
+            if (path := next(same, None)) is None:
+                stranded.setdefault(used, needer)
+            elif path not in found:
+                found[path] = None
+                waiting.append((Path(path), inherited))
+    notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
+    # The archive turns links into copies, and the loader keeps separate variables for each copy.
+    needed_as = {os.path.realpath(path): path for path in found}
+    notes += [
+        f"warning: {os.path.relpath(path, cwd)} is sent as a separate copy of the library "
+        f"{os.path.relpath(other, cwd)}, with its own variables; load it by that name instead"
+        for path in compiled
+        if path in named and (other := needed_as.get(os.path.realpath(path), path)) != path
+    ]
+    return [path for path in found if path not in sent]
+
+
+def _warning(library: str, needer: Path, cwd: Path) -> str:
+    name = os.path.relpath(needer, cwd)
+    run_path = f"$ORIGIN/{os.path.relpath(os.path.dirname(library), needer.parent)}"
+    return (
+        f"warning: {name} needs {library}, which it finds only through an absolute path or "
+        f"{loader.LIBRARY_PATH}, so the job can't load it unless each machine has its own copy; "
+        f"to send it, link {name} with -Wl,-rpath,{shlex.quote(run_path.removesuffix('/.'))}"
+    )
+
+
+def platforms(files: Iterable[str | Path]) -> list[str]:
+    """Return the kinds of machine for which the libraries among `files` are compiled.
+
+    The list is empty if none of them suits this machine. The script can't have loaded them then, so
+    they are only data, and any machine may run the job.
+    """
+    headers = (_header(path) for path in files if LIBRARY.search(str(path)))
+    found = {
+        executables.platform_of(each) for each in headers if each.startswith(executables.COMPILED)
+    }
+    return [] if all(map(executables.why_foreign, found)) else sorted(found)
