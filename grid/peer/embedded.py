@@ -123,6 +123,7 @@ async def _serve(
         memory_bytes=resources.machine_bytes()[0],
     )
     slots.tags = EveryTag()
+    pool.on_measured = slots.measured
     await nursery.start(pool.run)
     nursery.start_soon(slots.watch)
     spool = payloads.Spool(folder / "spool")

@@ -232,6 +232,7 @@ class Peer:
             options.memory_bytes or resources.machine_bytes()[0],
             await gpus_of(options),
         )
+        pool.on_measured = slots.measured
         self.jobs = JobRegistry(
             home.jobs,
             self.identity.id,

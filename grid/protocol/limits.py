@@ -77,7 +77,7 @@ COMPLETION_DELAY_S: Final = 0.01
 signature.
 """
 WORKER_IDLE_S: Final = 30.0
-"""The time for which a peer keeps a job's worker processes after it has run out of tasks."""
+"""A worker that has been idle for this long ends more readily (see `grid.worker.sharing.idle`)."""
 ANNOUNCE_S: Final = 5.0
 """The interval at which a leader announces its job, so that a lost announcement costs only
 seconds.

@@ -506,9 +506,8 @@ class TaskRunner:
                         worker.end("timeout")
         return timed
 
-    def end_idle_workers(self, now_s: float) -> None:
-        """Kill the idle workers if the job has had nothing to do here for `WORKER_IDLE_S`."""
-        if self.has_no_backlog and now_s - self.supervisor.last_progress_s >= limits.WORKER_IDLE_S:
-            for worker in self.workers:
-                if worker.idle:
-                    worker.end("idle")
+    def end_evicted_workers(self) -> None:
+        """Kill the idle workers that may hold memory on a GPU that the owner has taken back."""
+        for worker in self.workers:
+            if worker.idle and worker.sees_gpus and self._is_evicted(worker):
+                worker.end("idle")

@@ -14,6 +14,7 @@ for. The peer (the daemon on this machine) has one `Slots` object, and each job 
   they went to another job instead, a delay of milliseconds could cost a turn of hours. Promises are
   not stored. Each `fill` works them out again.
 - A machine may *rest* (see `grid.peer.rest`). It then starts no task and keeps no idle worker.
+- Otherwise idle workers stay until their memory is needed, by the rules in `sharing/idle.py`.
 - If a job's runner raises an exception, only that job stops on this machine. The exception does not
   reach the caller of `fill`, which may be working for another job.
 """
@@ -31,6 +32,7 @@ from grid.platform import capacity
 from grid.protocol.messages import Ranges, Steal
 from grid.protocol.resources import Resources
 from grid.worker.sandbox.visible import GPU_TAG
+from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.meter import Meter
@@ -38,13 +40,14 @@ from grid.worker.sharing.turns import Demand, Party, Turns
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import WorkerPool
+    from grid.worker.worker_handle import WorkerHandle
 
 P = ParamSpec("P")
 
 TIMEOUT_CHECK_S = 0.05
 """The interval between checks of tasks' time limits. A task may overrun its limit by this much."""
 IDLE_CHECK_S = 5.0
-"""The interval between checks for workers that have been idle for too long."""
+"""The interval between checks for idle workers that must end."""
 COUNTED: Final = ("gpus", "memory_bytes", "cpus")
 """The fields of `Resources` that are shared out, in the order in which tasks compete for them."""
 ONE_SLOT: Final = Resources()
@@ -55,6 +58,7 @@ class Runner(Protocol):
     """The part of a job's `TaskRunner` that `Slots` uses."""
 
     party: Party
+    workers: list[WorkerHandle]
 
     @property
     def busy(self) -> int: ...
@@ -68,7 +72,7 @@ class Runner(Protocol):
     def feed(self, demand: Demand) -> bool: ...
     def feed_ahead(self, needs: Resources) -> None: ...
     def check_timeouts(self) -> bool: ...
-    def end_idle_workers(self, now_s: float) -> None: ...
+    def end_evicted_workers(self) -> None: ...
     def end_workers(self, busy_too: bool) -> None: ...
     def fail(self, error: Exception) -> None: ...
 
@@ -252,6 +256,7 @@ class Slots:
             self._is_shrinking = free < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, False)
+        needs_room = False
         while free > 0 and any(demand in queued for demand in waiting):
             demand = self._next(waiting, queued, free, room)
             if demand is None:
@@ -265,6 +270,7 @@ class Slots:
                 self.runners.remove(runner)
                 self.runners.append(runner)
                 in_use[runner.party] = runner.in_use
+                needs_room |= demand.needs.memory_bytes > 0
             else:
                 waiting.remove(demand)
                 continue
@@ -281,6 +287,9 @@ class Slots:
             elif demand.promised >= demand.tasks:
                 waiting.remove(demand)
         self.meter.read(now_s, in_use)
+        # A task may take the memory that it has declared before the next measurement.
+        if needs_room:
+            self._make_room(now_s)
         # A worker that always has its next batch queued never frees its slot, so workers may queue
         # ahead only while no other tasks wait, and no slot has to be given up.
         if (
@@ -347,7 +356,7 @@ class Slots:
         return waiting[0] if waiting else None
 
     async def watch(self) -> None:
-        """Enforce the time limits of tasks and bids, and stop idle workers, until cancelled."""
+        """Enforce the time limits of tasks and bids, and end surplus workers, until cancelled."""
         idle_checked_s = trio.current_time()
         while True:
             if self.timed.is_set():
@@ -373,7 +382,21 @@ class Slots:
         # This loop is kept out of `watch`, which never returns. In `watch`, the loop variable would
         # keep the last runner in memory, and with it the data of a job that may have ended.
         for runner in self.runners:
-            _guarded(runner, runner.end_idle_workers, now_s)
+            _guarded(runner, runner.end_evicted_workers)
+        self._make_room(now_s)
+
+    def _make_room(self, now_s: float) -> None:
+        jobs = [runner.workers for runner in self.runners]
+        idle.make_room(jobs, self.total, self.memory_bytes, now_s)
+
+    def measured(self, total_bytes: int, available_bytes: int) -> int:
+        """End the idle workers whose memory is needed, after the pool has measured all workers.
+
+        The arguments describe the machine's memory. Return the bytes that will soon be free too.
+        """
+        self._make_room(now_s := trio.current_time())
+        workers = [worker for runner in self.runners for worker in runner.workers]
+        return idle.relieve(workers, total_bytes, available_bytes, now_s)
 
 
 def _guarded(

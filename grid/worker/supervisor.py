@@ -63,6 +63,7 @@ class SupervisedRunner(Protocol):
     store: SegmentStore
     spool: Spool
     closed: bool
+    separates_gpu_tasks: bool
 
     def put_back(self, work: TaskRange) -> None: ...
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None: ...
@@ -91,8 +92,6 @@ class WorkerSupervisor:
         """True once a worker has reported that a task modified an object from `grid.put`. That
         matters because all tasks in a worker share one copy of such an object (see `wire.Tainted`).
         """
-        self.last_progress_s = trio.current_time()
-        """The time at which a worker last reported a task, on trio's clock."""
         self._runner = runner
         self._nursery = nursery
         self._requests = requests
@@ -155,6 +154,7 @@ class WorkerSupervisor:
             self._last_token += 1
             worker = WorkerHandle(child, self._last_token, kind, lease)
             worker.offered = offered
+            worker.sees_gpus = kind.has_gpu_access or not self._runner.separates_gpu_tasks
             await self._serve_worker(worker, rerun)
         # If this method is cancelled instead, the process may still be running. The lease then
         # stays until the job's workspace has ended all of its processes.
@@ -305,9 +305,8 @@ class WorkerSupervisor:
         bundle.at = at
         if final:
             worker.close(bundle)
-        self.last_progress_s = trio.current_time()
         if worker.lease is not None:
-            worker.lease.worked(self.last_progress_s)
+            worker.lease.worked(trio.current_time())
 
     def _requeue(self, bundle: Bundle, lo: int, hi: int) -> None:
         """Queue the tasks [lo, hi) of a bundle again, except those that have been dropped."""

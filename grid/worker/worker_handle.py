@@ -17,6 +17,7 @@ import signal
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
+import trio
 
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet
@@ -75,6 +76,10 @@ class WorkerHandle:
         self.bundles: dict[int, Bundle] = {}
         self.busy_since_s = 0.0
         """The time on trio's clock at which the worker last went from no bundle to one."""
+        self.idle_since_s = trio.current_time()
+        """The time on trio's clock at which the worker started, or last finished a bundle."""
+        self.sees_gpus = False
+        """True if the worker's tasks may use a GPU, with or without a lease."""
         self.blocked = False
         self.gone = False
         self.retired = False
@@ -96,6 +101,17 @@ class WorkerHandle:
     def idle(self) -> bool:
         """True if the worker is alive and has nothing to run."""
         return not self.bundles and not self.blocked and not self.gone
+
+    @property
+    def has_worked(self) -> bool:
+        """True if the worker has ever received a task."""
+        return self._first_task is not None
+
+    @property
+    def held_bytes(self) -> int:
+        """The worker's memory as last measured, or more if its running task has declared more."""
+        declared = self.memory_bytes if self.slots and not self.gone else 0
+        return max(declared, self.child.used_bytes - self.child.shared_bytes)
 
     @property
     def running(self) -> Bundle | None:
@@ -220,6 +236,7 @@ class WorkerHandle:
     def close(self, bundle: Bundle) -> None:
         """Remove a bundle, because the worker has reported all of its tasks or has died."""
         del self.bundles[bundle.number]
+        self.idle_since_s = trio.current_time()
 
     def unmapped(self, number: int, clean: bool) -> None:
         """Release the shared memory that held the arguments of bundle `number`.

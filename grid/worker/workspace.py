@@ -51,6 +51,7 @@ from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
 from grid.worker.segments import Segment
+from grid.worker.sharing import idle
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 
@@ -309,6 +310,7 @@ async def open_workspace(
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
             services.slots.gpus, leased, asked or all_see_gpus
         )
+        processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
         yield Workspace(job, folder, spool, data, processes, runner, setup)

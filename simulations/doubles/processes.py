@@ -62,7 +62,7 @@ class SimChild:
         self.status: int | None = None
         self.why = ""
         self.root = ""
-        self.memory_bytes_max = 0
+        self.memory_bytes_max = self.used_bytes = self.shared_bytes = 0
         self.cell = (-1, 0)
         self.task = (-1, -1, 0)
         self.closed = False

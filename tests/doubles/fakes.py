@@ -52,6 +52,7 @@ class FakeChild:
         self.why = ""
         self.cell = (-1, 0)
         self.lingers = False
+        self.used_bytes = self.shared_bytes = 0
         self._said: deque[tuple[Any, bytes]] = deque()
         self._news = trio.Event()
         self._ended = False

@@ -355,33 +355,6 @@ async def test_job_whose_workers_never_start_fails(
             nursery.cancel_scope.cancel()
 
 
-async def test_idle_workers_are_let_go_and_others_come_when_there_is_work(
-    make: Make, scheduler: FakeScheduler, autojump_clock: trio.testing.MockClock
-) -> None:
-    place = make()
-    child = await started(place, 1)
-    child.finish(child.runs[0])
-    await settle()
-    place.runner.end_idle_workers(trio.current_time())
-    assert not child.exited.is_set()
-    await trio.sleep(limits.WORKER_IDLE_S)
-    place.runner.end_idle_workers(trio.current_time())
-    place.hold(1, 1)
-    place.runner.push([TaskRange(0, 1, 2)])
-    await settle()
-    assert child.why == "idle"
-    assert [run.lo for run in place.children[1].runs] == [1]
-    assert scheduler.failures == []
-
-
-async def test_long_task_is_no_rest(make: Make, autojump_clock: trio.testing.MockClock) -> None:
-    place = make()
-    child = await started(place, 1)
-    await trio.sleep(2 * limits.WORKER_IDLE_S)
-    place.runner.end_idle_workers(trio.current_time())
-    assert not child.exited.is_set()
-
-
 async def test_task_over_its_time_limit(make: Make, scheduler: FakeScheduler) -> None:
     place = make(task_timeout_s=5.0)
     child = await started(place, 3)

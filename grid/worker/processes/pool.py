@@ -29,7 +29,7 @@ import trio
 
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
-from grid.platform import executables, nvidia, resources
+from grid.platform import capacity, executables, nvidia, resources
 from grid.storage import trees
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
@@ -65,6 +65,8 @@ class WorkerPool:
 
     def __init__(self, *, keeps_spares: bool = True) -> None:
         self.spares = Spares(self.start_server, keeps_spares)
+        self.on_measured: Callable[[int, int], int] = lambda total, available: 0
+        """A callback that follows each measurement of the children (see `Slots.measured`)."""
         self._compiled = False
         self._recounted: set[Child] = set()
         self._recounts = trio.CapacityLimiter(4)
@@ -156,9 +158,12 @@ class WorkerPool:
     async def _watch_memory(self) -> None:
         """Kill each child that exceeds its memory limit.
 
-        If the machine itself runs short of memory, kill the largest child.
+        If the machine itself runs short of memory, and no idle worker can make room, kill the
+        largest child.
         """
         total, _ = resources.machine_bytes()
+        # A container or a batch system may allow less than the machine has.
+        allowed = min(total, capacity.memory_bytes())
         killed_at_s = -RELIEF_S
         spent_s = 0.0
         while True:
@@ -181,6 +186,8 @@ class WorkerPool:
             _, available = resources.machine_bytes()
             now = trio.current_time()
             spent_s = now - began_s
+            left = available if allowed == total else min(available, allowed - sum(sizes.values()))
+            available += self.on_measured(allowed, left)
             if sizes and available < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
                 killed_at_s = now
                 # Prefer to kill a worker. Its tasks can run again, but the job depends on its
@@ -243,9 +250,13 @@ class JobProcesses:
         """A callback that returns the variables which assign GPUs to a new process. It takes the
         process's leased devices, and whether the process is for tasks that have asked for a GPU.
         """
+        self.free_idle: Callable[[int], bool] = lambda size: False
+        """A callback that ends the job's idle workers to free this many bytes. It returns True if
+        they held enough.
+        """
         self._exceeded = ""
         self._watch = (
-            Watch(sandbox_spec.limits, self, sandbox_spec.folder)
+            Watch(sandbox_spec.limits, self, sandbox_spec.folder, self._free_idle)
             if sandbox_spec and sandbox_spec.limits
             else None
         )
@@ -286,8 +297,9 @@ class JobProcesses:
             for child in self._opened:
                 child.close()
                 child.printed = lambda message, data: None
-            # The `printed` and `on_exceeded` callbacks are reset because their references would
-            # otherwise keep all of the job's data in memory.
+            # The callbacks are reset because their references would otherwise keep all of the job's
+            # data in memory.
+            self.free_idle = lambda size: False
             self.on_exceeded = lambda error: None
             self._watching.cancel()
             self._pool.forget(self)
@@ -310,6 +322,9 @@ class JobProcesses:
         if self._exceeded:
             await self._closed.wait()
             await shrink()
+
+    def _free_idle(self, size: int) -> bool:
+        return self.free_idle(size)
 
     @property
     def pids(self) -> list[int]:

@@ -166,9 +166,19 @@ class Watched(Protocol):
 
 
 class Watch:
-    """The monitor of one job's processes. `folder` contains all files that they can write."""
+    """The monitor of one job's processes. `folder` contains all files that they can write.
 
-    def __init__(self, limits: Limits, watched: Watched, folder: Path) -> None:
+    `free_idle` ends idle workers to free a number of bytes, and returns True if that succeeded.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        watched: Watched,
+        folder: Path,
+        free_idle: Callable[[int], bool] = lambda size: False,
+    ) -> None:
+        self._free_idle = free_idle
         self._limits = limits
         self._watched = watched
         self._folder = folder
@@ -371,11 +381,15 @@ class Watch:
     def _relieve(self, excess_bytes: int) -> bool:
         """Kill some workers if that frees enough memory to save the job, and return True if so.
 
-        One large worker is preferred. If there is none, many workers may each have leaked a little.
-        Workers that have run several tasks are then killed, largest first, and their current tasks
-        run again in fresh workers.
+        Idle workers go first. Next, one large worker is preferred. If there is none, many workers
+        may each have leaked a little. Workers that have run several tasks are then killed, largest
+        first, and their current tasks run again in fresh workers.
         """
         least = max(excess_bytes, self._memory_max // 4)
+        # A job that is still growing would be over its limit again at once if we freed only the
+        # excess, so all idle workers end unless they hold more than `least`.
+        if self._free_idle(least) or self._free_idle(excess_bytes):
+            return True
         workers = [child for child in self._watched.children if child.role == "worker"]
         chosen: list[Child] = []
         for child in sorted(workers, key=lambda child: -child.used_bytes):

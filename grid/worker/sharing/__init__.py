@@ -6,4 +6,5 @@ None of these files does I/O or reads a clock.
 - `bids.py` lets a job take its turn although its tasks are still on another machine.
 - `meter.py` measures what each job has used.
 - `gpus.py` assigns GPUs, whole or in parts, to worker processes.
+- `idle.py` decides when idle workers must give up their memory.
 """

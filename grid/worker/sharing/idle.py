@@ -1,0 +1,115 @@
+"""Decides when the idle workers of this machine's jobs must end.
+
+A worker that has run a task may hold a model that took minutes to load. It therefore stays for the
+job's next task, however late that comes, until its memory is needed. The worker that has been idle
+longest goes first, whichever job it belongs to.
+
+A worker is *resting* once it has been idle for `limits.WORKER_IDLE_S`. Before that, its job is
+probably between two stages or waits for its turn, and ending it would soon cost a reload. Only a
+real lack of memory ends such a worker.
+
+Two other modules end idle workers too: `gpus.py` if a task needs their GPUs, and `Slots` if the
+machine's owner takes the machine or some of its slots back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, Protocol
+
+from grid.protocol import limits
+
+RESTING_PER_SLOT_MAX: Final = 4
+"""The number of resting workers that a machine keeps for each slot. So many jobs can each keep a
+full set of workers. Each further one would hold processes and descriptors that we don't measure.
+"""
+AVAILABLE_SHARE_LOW: Final = 0.15
+"""Resting workers end if less than this fraction of the machine's memory is available. That leaves
+room for programs that grow faster than we measure.
+"""
+AVAILABLE_SHARE_MIN: Final = 0.07
+"""Any idle worker ends if less than this fraction is available. It is above the thresholds at which
+the pool and the sandbox's monitor kill processes that are working.
+"""
+
+
+class Worker(Protocol):
+    """The part of a `WorkerHandle` that these rules use."""
+
+    gone: bool
+    idle_since_s: float
+    sees_gpus: bool
+
+    @property
+    def lease(self) -> object: ...
+    @property
+    def idle(self) -> bool: ...
+    @property
+    def has_worked(self) -> bool: ...
+    @property
+    def held_bytes(self) -> int: ...
+    def end(self, why: str) -> None: ...
+
+
+def make_room(jobs: Sequence[Sequence[Worker]], slots: int, bytes_max: int, now_s: float) -> None:
+    """End the idle workers that are in the way of others. `jobs` has the workers of each job.
+
+    All workers together may hold `bytes_max`, unless that is 0.
+    """
+    workers = [worker for job in jobs for worker in job if not worker.gone]
+    if not any(worker.idle for worker in workers):
+        return
+    for job in jobs:
+        for worker in _resting(job, now_s):
+            if not worker.has_worked or _shares_gpus(worker, job, jobs):
+                worker.end("idle")
+    for worker in _resting(workers, now_s)[::-1][RESTING_PER_SLOT_MAX * slots :]:
+        worker.end("idle")
+    if bytes_max:
+        free(workers, sum(worker.held_bytes for worker in workers) - bytes_max)
+
+
+def relieve(workers: Sequence[Worker], total: int, available: int, now_s: float) -> int:
+    """End idle workers if little of the machine's `total` bytes is `available`.
+
+    Return the number of bytes that exiting workers are about to release.
+    """
+    low, least = (int(share * total) for share in (AVAILABLE_SHARE_LOW, AVAILABLE_SHARE_MIN))
+    free([*_resting(workers, now_s), *(each for each in workers if each.gone)], low - available)
+    free(workers, least - available)
+    return sum(worker.held_bytes for worker in workers if worker.gone)
+
+
+def free(workers: Sequence[Worker], size: int) -> bool:
+    """End idle workers until `size` bytes are being released, and return True if that succeeded.
+
+    The memory of workers that are exiting already counts as released.
+    """
+    size -= sum(worker.held_bytes for worker in workers if worker.gone)
+    for worker in _idle(workers) if size > 0 else ():
+        size -= worker.held_bytes
+        worker.end("idle")
+        if size <= 0:
+            break
+    return size <= 0
+
+
+def _idle(workers: Iterable[Worker]) -> list[Worker]:
+    return sorted((each for each in workers if each.idle), key=lambda each: each.idle_since_s)
+
+
+def _resting(workers: Iterable[Worker], now_s: float) -> list[Worker]:
+    return [each for each in _idle(workers) if now_s - each.idle_since_s >= limits.WORKER_IDLE_S]
+
+
+def _shares_gpus(worker: Worker, own: Sequence[Worker], jobs: Sequence[Sequence[Worker]]) -> bool:
+    """Return True if another job is working on a GPU on which `worker` may hold memory.
+
+    Leases keep two workers apart only if both have one. A job that asks for GPUs by a tag has none.
+    """
+    return worker.sees_gpus and any(
+        other.sees_gpus and not (other.idle or other.gone) and None in (worker.lease, other.lease)
+        for job in jobs
+        if job is not own
+        for other in job
+    )
