@@ -61,6 +61,9 @@ COMPILED: Final = "compiled"
 ctypes functions. See `grid.api.settings.prototypes`.
 """
 
+SUPPLY: Final = "supply"
+"""The peer answers the message `WheelsWanted`. See `grid.peer.wheels`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -74,6 +77,7 @@ ABILITIES: Final[dict[str, str]] = {
     USAGE: "count its hours for `grid usage`",
     WHEELS: "install packages that travel with a job",
     COMPILED: "pass the settings of compiled code on to tasks",
+    SUPPLY: "share packages with machines that have no index",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

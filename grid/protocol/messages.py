@@ -37,7 +37,7 @@ from grid import msgpack
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
-from grid.protocol.job import SignedSpec
+from grid.protocol.job import WHEELS_MAX, SignedSpec, WheelRef
 from grid.protocol.lineage import Lineage
 from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
@@ -779,6 +779,34 @@ class Usage(Message, tag=112, frozen=True):
     ledgers: tuple[Ledger, ...] = ()
 
 
+# ---- wheels for machines without an index, which need the feature `SUPPLY` ----
+
+TAGS_MAX = 16_384
+"""The most tags in a request for wheels. Python has about 1,000 on Linux, and 4,000 on macOS."""
+_Short: TypeAlias = Annotated[str, msgspec.Meta(max_length=255)]
+
+
+class WheelsWanted(Message, tag=120, frozen=True):
+    """A request for wheels of a job's packages. The reply is `Wheels`. See `grid.peer.wheels`."""
+
+    job: bytes
+    packages: Annotated[tuple[_Short, ...], msgspec.Meta(max_length=WHEELS_MAX)]
+    """Packages of the job's lock, such as "numpy==2.2.1". "msgspec" stands for peergrid's own."""
+    tags: Annotated[tuple[_Short, ...], msgspec.Meta(max_length=TAGS_MAX)]
+    """The tags of the wheels that the sender can load, such as "py3-none-any", the best first."""
+
+
+class Wheels(Message, tag=121, frozen=True):
+    """The reply to `WheelsWanted`. A package that is in neither list is still being downloaded."""
+
+    offers: Annotated[tuple[tuple[_Short, WheelRef], ...], msgspec.Meta(max_length=WHEELS_MAX)] = ()
+    """Pairs of a package and a wheel that the sender stores."""
+    lacking: Annotated[tuple[tuple[_Short, _Short], ...], msgspec.Meta(max_length=WHEELS_MAX)] = ()
+    """Pairs of a package and a code for the reason why the sender can't supply it, such as
+    "unreachable". An error's text is never sent, because it might contain an index's password.
+    """
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -831,6 +859,8 @@ AnyMessage: TypeAlias = (
     | UsageWanted
     | KeepUsage
     | Usage
+    | WheelsWanted
+    | Wheels
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

@@ -132,6 +132,8 @@ EXAMPLES: list[Message] = [
     Chunks(9 << 20, b"\xff\x00", b"\x00\x01", (b"p" * 20,)),
     Beat(J, 1_000),
     messages.Files(b"request"),
+    messages.WheelsWanted(J, ("six==1.17.0",), ("py3-none-any",)),
+    messages.Wheels((), (("six==1.17.0", "unreachable"),)),
 ]
 
 

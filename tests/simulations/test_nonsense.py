@@ -38,6 +38,8 @@ from grid.protocol.messages import (
     Surveyed,
     Usage,
     UsageWanted,
+    Wheels,
+    WheelsWanted,
     decode,
     encode,
 )
@@ -78,6 +80,7 @@ ANSWERS: dict[type, Any] = {
     Fetching: Chunks,
     UsageWanted: Usage,
     KeepUsage: Usage,
+    WheelsWanted: Wheels,
 }
 
 

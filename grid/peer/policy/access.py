@@ -76,6 +76,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Evidence: Who.MEMBER,
     # Any member that knows the hash of a stored file may read that file.
     messages.Fetching: Who.MEMBER,
+    # The job may be too new to be known here. The handler waits for it, and then checks that the
+    # sender may run it.
+    messages.WheelsWanted: Who.MEMBER,
     # The file system checks permissions itself.
     messages.Files: Who.MEMBER,
     # `Steal` asks for tasks. It is restricted because the answer contains the key that decrypts the
