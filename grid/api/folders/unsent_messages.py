@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import sys
 from collections.abc import Iterator
 
 from grid.api.errors import GridError
@@ -49,10 +50,12 @@ def _not_sent(path: str, setup: wire.Setup) -> str:
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
             "so pass their contents to the tasks"
         )
-    script = os.path.relpath(setup.script, setup.workdir)
+    script = shlex.quote(os.path.relpath(setup.script, setup.workdir))
+    if spec := getattr(sys.modules.get("__main__"), "__spec__", None):
+        script = f"-m {spec.name.removesuffix('.__main__')}" if setup.code else script
     return (
         "was not sent with the job; if you have it: "
-        f"grid submit --file {shlex.quote(path)} {shlex.quote(script)}"
+        f"grid submit --file {shlex.quote(path)} {script}"
     )
 
 
@@ -86,11 +89,15 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     """Return advice if `error` is about a missing file, module or program, and "" otherwise."""
     if isinstance(error, ModuleNotFoundError) and error.name:
         top = error.name.partition(".")[0]
-        how = (
-            f"send a module beside the script with --file {top}.py, "
-            f"or install a package with --with {top}"
+        # A package is sent or installed whole, so a part that is missing here doesn't exist.
+        if getattr(sys.modules.get(top), "__file__", None):
+            return ""
+        # The advice names no package. The module may be the user's own, and a package of the same
+        # name would then be a stranger's.
+        return (
+            f"{top} was not sent with the job: if it is your own code, add the line "
+            f"`import {top}` to the script; otherwise declare its package with --with PACKAGE"
         )
-        return f"{top} was not sent with the job: {how}"
     if not isinstance(error, OSError) or not (
         isinstance(error, FileNotFoundError) or NO_SUCH_FILE in str(error)
     ):

@@ -1,7 +1,8 @@
 """Distinguishes the user's own modules from those of installed packages and of Python itself.
 
-The user's own modules lie beside the script or on PYTHONPATH. The difference matters because these
-modules are sent with a job and count as part of the script, while other modules count as libraries.
+The user's own modules lie beside the script, on PYTHONPATH, or in a project that is installed as
+editable. The difference matters because these modules are sent with a job and count as part of the
+script, while other modules count as libraries.
 
 `import grid` loads this file. To avoid side effects on the script, the file imports only basic
 standard modules.
@@ -30,8 +31,8 @@ def is_installed(path: str) -> bool:
 def is_own(path: Any) -> bool:
     """Return True if the file at `path` is one of the user's own modules.
 
-    Such a file lies below the script's folder, the first entry of `sys.path` or an entry of
-    PYTHONPATH, and was not installed there by pip.
+    Such a file lies below the script's folder, the first entry of `sys.path`, an entry of
+    PYTHONPATH or an editable project, and was not installed there by pip.
     """
     # Installed files are ruled out first, because Python itself may lie in the project's folder.
     if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):
@@ -42,26 +43,67 @@ def is_own(path: Any) -> bool:
         root
         for folder in folders
         if folder and path.startswith(root := os.path.join(os.path.abspath(folder), ""))
-    ]
+    ] or [root for site in _sites() for root in _editable_in(site) if path.startswith(root)]
     return bool(roots) and not any(
-        path[len(root) :].partition(os.sep)[0] in _installed_in(root) for root in roots
+        path[len(root) :].partition(os.sep)[0] in installed_in(root) for root in roots
     )
 
 
-@functools.lru_cache(256)
-def _installed_in(folder: str) -> frozenset[str]:
-    """Return the names of the entries that `pip install --target` has put into `folder`."""
-    names: set[str] = set()
+def _sites() -> list[str]:
+    return [entry for entry in sys.path if isinstance(entry, str) and entry.endswith(_PACKAGES)]
+
+
+@functools.lru_cache(16)
+def _editable_in(site: str) -> tuple[str, ...]:
+    """Return the folders, other than peergrid's own, to which a site-packages folder refers.
+
+    These are the projects that are installed as editable, and the lines of `.pth` files. Each path
+    ends with a slash.
+    """
+    folders: list[str] = []
+    for name in os.listdir(site) if os.access(site, os.R_OK) and os.path.isdir(site) else ():
+        if name.endswith(".dist-info"):
+            folders.append(editable_root(os.path.join(site, name)))
+        elif name.endswith(".pth"):
+            folders += _text(os.path.join(site, name)).splitlines()
+    roots = (os.path.normpath(os.path.join(site, folder)) + os.sep for folder in folders if folder)
+    return tuple(root for root in roots if os.path.isdir(root) and f"{root}grid/" not in _GRID)
+
+
+def editable_root(dist_info: str) -> str:
+    """Return the project's folder if a `.dist-info` folder is that of an editable install, or ""."""
+    text = _text(os.path.join(dist_info, "direct_url.json"))
+    if '"editable":true' not in "".join(text.split()):
+        return ""
+    # This runs during the script's imports, so it must not import `json` or `urllib`.
+    first, *escaped = text.partition('"file://')[2].partition('"')[0].split("%")
     try:
-        for name in os.listdir(folder):
-            if name.endswith(".dist-info"):
-                with open(
-                    os.path.join(folder, name, "RECORD"), encoding="utf-8", errors="replace"
-                ) as record:
-                    names.update(line.partition(",")[0].partition("/")[0] for line in record)
+        rest = b"".join(bytes.fromhex(part[:2]) + os.fsencode(part[2:]) for part in escaped)
+    except ValueError:
+        return ""
+    return first + os.fsdecode(rest)
+
+
+def _text(path: str) -> str:
+    try:
+        with open(path, "rb") as file:
+            return os.fsdecode(file.read())
     except OSError:
-        pass
-    return frozenset(names)
+        return ""
+
+
+@functools.lru_cache(256)
+def installed_in(folder: str) -> frozenset[str]:
+    """Return the names of the entries that `pip install --target` has put into `folder`."""
+    try:
+        records = [name for name in os.listdir(folder) if name.endswith(".dist-info")]
+    except OSError:
+        return frozenset()
+    return frozenset(
+        line.partition(",")[0].partition("/")[0]
+        for name in records
+        for line in _text(os.path.join(folder, name, "RECORD")).splitlines()
+    )
 
 
 def is_own_module(name: str) -> bool:

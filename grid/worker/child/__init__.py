@@ -10,6 +10,7 @@ Starting a process:
 - `bootstrap.py` is the zygote's entry point, and sets up imports.
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
+- `import_path.py` puts the folders of the user's own code on `sys.path`.
 
 Running tasks in a worker:
 

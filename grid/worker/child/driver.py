@@ -4,6 +4,8 @@ The driver connects the script's grid calls to the daemon, and otherwise behaves
 job.py`. The script is the real `__main__` module, its folder comes first in `sys.path`, and the
 exit status is the one that Python would return. The process ends through Python's normal shutdown.
 At that point, `grid.api.session.shutdown` waits for unfinished tasks.
+
+A job of `grid submit -m` behaves like `python -m`, because the same function of `runpy` runs it.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import atexit
 import builtins
 import io
 import os
+import runpy
 import signal
 import socket
 import sys
@@ -26,6 +29,7 @@ from grid.api.session.session import Session
 from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
+from grid.worker.child import import_path
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -43,14 +47,19 @@ def main(sock: socket.socket) -> int:
     seeder.seed(seed)
     seeder.watch(lambda: seed)
     module = types.ModuleType("__main__")
-    module.__dict__.update(__file__=setup.script, __builtins__=builtins, __cached__=None)
+    module.__dict__.update(__builtins__=builtins)
     sys.modules["__main__"] = module
     atexit.register(folder.report_removed, os.getcwd())
     try:
-        with io.open_code(setup.script) as file:
-            source = file.read()
-        code = compile(source, setup.script, "exec", dont_inherit=True)
-        exec(code, module.__dict__)
+        if import_path.module:
+            sys.argv[0] = "-m"
+            runpy._run_module_as_main(import_path.module)  # type: ignore[attr-defined]
+        else:
+            module.__dict__.update(__file__=setup.script, __cached__=None)
+            with io.open_code(setup.script) as file:
+                source = file.read()
+            code = compile(source, setup.script, "exec", dont_inherit=True)
+            exec(code, module.__dict__)
     except SystemExit:
         raise
     except BaseException as error:

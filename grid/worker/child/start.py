@@ -21,6 +21,7 @@ from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
+from grid.worker.child import import_path
 
 
 def start_child(channel: Channel) -> wire.Setup:
@@ -47,11 +48,11 @@ def start_child(channel: Channel) -> wire.Setup:
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)
-    beside = os.path.dirname(setup.script)
-    if setup.script and beside not in sys.path[:1]:
-        sys.path.insert(0, beside)
-    # A relative path makes `sys.argv[0]` look as it would on the user's own machine.
-    sys.argv[:] = [os.path.relpath(setup.script) if setup.code else setup.script, *setup.argv]
+    import_path.enter(setup)
+    # A relative path makes `sys.argv[0]` look as it would on the user's own machine. With `-m`,
+    # Python itself gives the absolute path.
+    is_typed = setup.code and not import_path.module
+    sys.argv[:] = [os.path.relpath(setup.script) if is_typed else setup.script, *setup.argv]
     sys.modules["__main__"] = types.ModuleType("__main__")
     if setup.code:
         exceptions.show_relative_paths(setup.code)

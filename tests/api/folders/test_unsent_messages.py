@@ -52,9 +52,10 @@ OPEN = "; if the script writes it: close it before the call"
         ),
         (
             lambda: importlib.import_module("nosuch.part"),
-            "nosuch was not sent with the job: send a module beside the script with"
-            " --file nosuch.py, or install a package with --with nosuch",
+            "nosuch was not sent with the job: if it is your own code, add the line"
+            " `import nosuch` to the script; otherwise declare its package with --with PACKAGE",
         ),
+        (lambda: importlib.import_module("json.nosuch"), ""),
         (lambda: int("x"), ""),
     ],
 )

@@ -1,0 +1,45 @@
+"""Gives a job's process the import path that the script had on the submitter's machine.
+
+The job's archive may have a file that describes the path. It is a JSON object with two keys:
+
+- "path" lists folders in the archive. They are treated as entries of PYTHONPATH, so that they
+  precede the job's packages, count as the user's own code, and reach child processes.
+- "module" is the name that was given to `grid submit -m`, or "".
+
+`grid.packing.own_code.job_path` writes that file.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any, Final
+
+from grid.ipc import wire
+
+DESCRIPTION: Final = ".grid/imports.json"
+"""The file's path in the archive."""
+
+module = ""
+"""The module that the job runs as `python -m` would, or "" if it runs a script."""
+
+
+def enter(setup: wire.Setup) -> None:
+    """Set `sys.path` and PYTHONPATH. Call this when the process has its copy of the job's files."""
+    global module
+    # A script that the user has started has passed on its whole path. Such a script either has no
+    # peer (whose id is then all zeros), or has called `grid.connect` and lies outside the archive.
+    if not setup.peer.strip("0") or not setup.script.startswith(setup.code + os.sep):
+        return
+    described: dict[str, Any] = {"path": [], "module": ""}
+    if setup.code and os.path.exists(path := os.path.join(setup.code, DESCRIPTION)):
+        import json
+
+        with open(path, "rb") as file:
+            described = json.load(file)
+    module = described["module"]
+    folders = [os.path.normpath(os.path.join(setup.code, name)) for name in described["path"]]
+    sys.path[:0] = [setup.workdir if module else os.path.dirname(setup.script), *folders]
+    if folders:
+        given = filter(None, [os.environ.get("PYTHONPATH")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *given])
