@@ -46,6 +46,7 @@ from grid.worker.archive import below, unpack
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
+from grid.worker.sandbox import network as network_settings
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.scheduler_link import SchedulerLink
@@ -129,7 +130,8 @@ class Services:
         """Return the sandbox settings for a new workspace, or None if this peer has no sandbox.
 
         `network` allows network access, and `readable` lists additional paths that the job may
-        read. A job that is `trusted` and has the network may also read this peer's secrets.
+        read. A job with the network may also read this machine's certificates, and if it is
+        `trusted`, this peer's secrets.
         """
         if self.sandbox is None:
             return None
@@ -142,9 +144,14 @@ class Services:
             readable += (str(kept),)
         inodes: tuple[tuple[int, int], ...] = ()
         with trio.move_on_after(STAT_S_MAX):
-            inodes = await trio.to_thread.run_sync(
-                self.sandbox.inodes, abandon_on_cancel=True, limiter=self._stats
+            in_thread = partial(
+                trio.to_thread.run_sync, abandon_on_cancel=True, limiter=self._stats
             )
+            certificates: tuple[str, ...] = ()
+            if network:
+                certificates = await in_thread(network_settings.certificate_files, trusted)
+            readable += certificates
+            inodes = await in_thread(self.sandbox.inodes, certificates)
         return SandboxSpec(
             self.sandbox, self.new_folder(), network, readable, limits=self.limits, inodes=inodes
         )
@@ -252,6 +259,9 @@ async def open_workspace(
         variables = environment.variables()
         if sandbox_spec is not None:
             variables = sandbox_spec.sandbox.variables(variables, environment.python)
+        if spec.options.network:
+            given = [*dict(spec.env), *sealed]
+            variables |= network_settings.variables(services.trusts(spec), given)
         setup = wire.Setup(
             role="worker",
             job=job.hex(),

@@ -16,7 +16,8 @@ solves the problem in two ways.
 The second method also hides the values that the user passed with `--env`, which are called sealed
 values here. Pickles are stored in the job's log, which records the job's calls and results. Several
 machines keep that log. If sealed values were not hidden, `TOKEN = os.environ["TOKEN"]` at the top
-of a script would put the token into the log.
+of a script would put the token into the log. A proxy's address that contains this machine's
+password is hidden in the same way, and becomes the address of the loading machine's own proxy.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ import os
 import pathlib
 import sys
 from typing import Any
+
+from grid.platform.proxies import without_password
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
 _roots: list[tuple[str, str]] = []
@@ -134,7 +137,10 @@ SEALED_CHARS_MIN = 8
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
 """
 _sealed: list[str] = []
+_proxies: list[tuple[str, str]] = []
+"""The name and value of each proxy variable that contains a password, longest value first."""
 _sealed_bytes: list[bytes] = []
+"""The encoded values of both `_sealed` and `_proxies`."""
 
 
 def set_sealed(values: list[str]) -> None:
@@ -145,7 +151,19 @@ def set_sealed(values: list[str]) -> None:
     _sealed[:] = sorted(
         (value for value in values if len(value) >= SEALED_CHARS_MIN), key=len, reverse=True
     )
-    _sealed_bytes[:] = [value.encode("utf-8", "surrogatepass") for value in _sealed]
+    _encode_secrets()
+
+
+def set_proxies(variables: dict[str, str]) -> None:
+    """Record this machine's proxy variables, whose passwords must not appear in any pickle."""
+    found = [(name, value) for name, value in variables.items() if "@" in value]
+    _proxies[:] = sorted(found, key=lambda pair: (-len(pair[1]), pair[0]))
+    _encode_secrets()
+
+
+def _encode_secrets() -> None:
+    values = [*_sealed, *(value for _, value in _proxies)]
+    _sealed_bytes[:] = [value.encode("utf-8", "surrogatepass") for value in values]
 
 
 def set_code(folder: str) -> None:
@@ -231,6 +249,15 @@ def _string_opcodes(text: str) -> bytes:
         if value in text:
             return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
                 number,
+                b"".join(map(_string_opcodes, text.split(value))),
+            )
+    for name, value in _proxies:
+        if value in text:
+            # This is `os.getenv(name, without_password(value)).join(pieces)`. It names no function
+            # of ours, so that every release can load it.
+            return b"cbuiltins\ngetattr\n(cos\ngetenv\n(%btR%btR((%bttR" % (
+                _string_opcodes(name) + _string_opcodes(without_password(value)),
+                _string_opcodes("join"),
                 b"".join(map(_string_opcodes, text.split(value))),
             )
     data = text.encode("utf-8", "surrogatepass")

@@ -109,7 +109,17 @@ _field_size_limit = _csv.field_size_limit
 # ---- how single settings are read, applied and sent ----
 
 PER_MACHINE_VARIABLES = frozenset(
-    {"PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "LD_LIBRARY_PATH"}
+    (
+        "PATH",
+        "HOME",
+        "USER",
+        "LOGNAME",
+        "SHELL",
+        "TMPDIR",
+        "LD_LIBRARY_PATH",
+        "NO_PROXY",
+        "no_proxy",
+    )
 )
 """The variables whose values differ between machines. Text that a script adds to such a variable is
 added to the worker's own value.

@@ -21,6 +21,7 @@ from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
+from grid.platform import proxies
 from grid.worker.child import import_path
 
 
@@ -37,6 +38,8 @@ def start_child(channel: Channel) -> wire.Setup:
         os.umask(mask)
         del os.environ[umask.VARIABLE]
     paths.set_sealed([setup.env[name] for name in setup.sealed])
+    if setup.base_snapshot:
+        paths.set_proxies(proxies.proxies(setup.env))
     time.tzset()
     # Errors are ignored, because this machine may not have the locale of the user who submitted the
     # job.

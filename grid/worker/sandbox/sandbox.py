@@ -90,15 +90,15 @@ class Sandbox:
                 Kind.WRITABLE if share.endswith(":rw") else Kind.READ_ONLY,
             )
 
-    def inodes(self) -> tuple[tuple[int, int], ...]:
+    def inodes(self, more: Iterable[str] = ()) -> tuple[tuple[int, int], ...]:
         """Return the (device, inode) to which each mounted path currently leads on the machine.
 
         If a mounted file or folder is replaced outside, a running sandbox keeps showing the old
         one. A sandbox that was started ahead of its job is therefore out of date if these numbers
-        have changed since its start.
+        have changed since its start. `more` are further paths that the sandbox shows.
         """
         found = []
-        for path in (*visible.NETWORK, *(mount.path for mount in self._mounts)):
+        for path in (*visible.NETWORK, *more, *(mount.path for mount in self._mounts)):
             with contextlib.suppress(OSError):
                 status = os.stat(path)
                 found.append((status.st_dev, status.st_ino))
