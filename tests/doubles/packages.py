@@ -129,7 +129,7 @@ def serve(folder: Path, password: str = "") -> Iterator[Index]:
             index.requests.append(self.path)
             if password and self.headers["Authorization"] != credentials:
                 self.send_error(401)
-            elif (body := index.content(self.path)) is None:
+            elif (body := index.content(self.path.partition("?")[0])) is None:
                 self.send_error(404)
             else:
                 self.send_response(200)

@@ -41,6 +41,8 @@ class Indexes:
     """The environment variables that make uv use pip's default index. They may be empty."""
     pip_extra: tuple[str, ...] = ()
     """The URLs in pip's `extra-index-url`. They are not part of `variables`."""
+    links: tuple[str, ...] = ()
+    """The URLs in `extra` that are folders of wheels, and not indexes."""
 
     def fingerprint(self, env: Mapping[str, str]) -> str:
         """Return a hash of the default index, and of the credentials for indexes in `env`.
@@ -79,7 +81,9 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
     default = next((url for name, url in options if name == "index-url"), "")
     extra = tuple(url for name, url in options if name != "index-url")
     if default != PYPI or extra:
-        return Indexes(default, extra)
+        return Indexes(
+            default, extra, links=tuple(url for name, url in options if name == "find-links")
+        )
     pip = _pip_settings(env)
     if pip.get("no-index", "").lower() in ("1", "true", "yes", "on"):
         # Clusters without internet access keep their wheels in folders. uv has no variable that
@@ -89,6 +93,9 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
         return Indexes("", (), nowhere | ({"UV_FIND_LINKS": links} if links else {}))
     default = pip.get("index-url") or PYPI
     variables = {"UV_DEFAULT_INDEX": default} if default != PYPI else {}
+    for key, name in (("cert", "SSL_CERT_FILE"), ("proxy", "ALL_PROXY")):
+        if pip.get(key) and not env.get(name):
+            variables[name] = os.path.expanduser(pip[key])
     if hosts := pip.get("trusted-host"):
         variables["UV_INSECURE_HOST"] = " ".join(
             [*env.get("UV_INSECURE_HOST", "").split(), *hosts.split()]

@@ -6,8 +6,8 @@ sandbox, the steps are the same, but nothing confines them.
 
 - A lock may contain only pinned packages with hashes. Options, paths and variables are refused.
 - Most wheels come from the package index that this machine is configured to use. We install them
-  with uv, using the user's settings. During this step uv runs no code from the packages. It can
-  write only to the new environment and to its own cache.
+  with uv, using the user's settings (see `uv_settings.py`). During this step uv runs no code from
+  the packages. It can write only to the new environment and to its own cache.
 - Whenever uv starts, it may run the environment's Python, and with it the code of packages that are
   already installed. All later steps therefore run in a job's sandbox, which has no credentials.
 - Wheels that travel with the job (see `wheels.py`) are installed without network access.
@@ -26,6 +26,7 @@ import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +34,7 @@ import trio
 
 from grid.platform import loader
 from grid.storage import trees
-from grid.worker.processes import tools
+from grid.worker.processes import indexes, tools, uv_settings
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 from grid.worker.processes.watch import Limits
 from grid.worker.processes.wheels import Pin, Plan, Target, Wheel, requirements
@@ -47,7 +48,7 @@ _NO_WHEEL: Final = re.compile(r"([\w.-]+)==\S+\s+has\s+no\s+(?:usable\s+)?wheels
 _FOR_BUILDS: Final = re.compile(
     r"(?i)PATH|NO_COLOR|\w+_PROXY|SSL_CERT_(FILE|DIR)"
     r"|UV_((DEFAULT_|EXTRA_)?INDEX(_URL)?|FIND_LINKS|OFFLINE|NATIVE_TLS|SYSTEM_CERTS"
-    r"|NO_PROGRESS|PYTHON_DOWNLOADS)"
+    r"|INSECURE_HOST|HTTP_(RETRIES|TIMEOUT)|NO_PROGRESS|NO_WRAP|PYTHON_DOWNLOADS)"
 )
 """The environment variables that a package's build may see. A value that contains "@" is withheld,
 because it may be a URL with a password.
@@ -111,20 +112,32 @@ class Installer:
         """Install packages from this machine's index, and build those that have no wheel there."""
         if not pins:
             return
-        if self.sandbox is None:
-            await tools.run(self._command(pins, venv), venv.parent, tools.uv_variables())
-        elif sources := await self._without_builds(self.sandbox, pins, venv):
-            await self._in_sandbox(self._command(sources, venv), venv, python, network=True)
+        async with uv_settings.for_installs(venv.parent.parent) as settings:
+            if self.sandbox is None:
+                await tools.run(self._command(pins, venv), venv.parent, settings.variables)
+                return
+            sources = await self._without_builds(self.sandbox, pins, venv, settings)
+        if not sources:
+            return
+        build = partial(self._in_sandbox, self._command(sources, venv), venv, python, network=True)
+        try:
+            await build(variables=_index_variables(settings.indexes))
+        except EnvironmentFailed as error:
+            # A build gets no credentials. If the machine's index wants some, PyPI may have the file
+            # with the lock's hash.
+            if not re.search(r"\b40[13] (Unauthorized|Forbidden)", str(error)):
+                raise
+            await build()
 
-    async def _without_builds(self, sandbox: Sandbox, pins: list[Pin], venv: Path) -> list[Pin]:
+    async def _without_builds(
+        self, sandbox: Sandbox, pins: list[Pin], venv: Path, settings: uv_settings.Settings
+    ) -> list[Pin]:
         """Install the requirements that have wheels, and return the others, which must be built."""
-        work, sources = venv.parent, [pin for pin in pins if not pin.version]
-        cache = await trio.Path(work / (await tools.run_uv(work, "cache", "dir")).strip()).resolve()
-        temporary = await trio.Path(work / "tmp").resolve()
-        for folder in (cache, temporary):
-            await folder.mkdir(parents=True, exist_ok=True)
-        confined = sandbox.read_only(writable=[cache, temporary, venv])
-        env = tools.uv_variables() | {"TMPDIR": str(temporary)}
+        work, env = venv.parent, settings.variables
+        sources = [pin for pin in pins if not pin.version]
+        cache = work / (await tools.run([tools.uv_program(), "cache", "dir"], work, env)).strip()
+        await trio.Path(cache).mkdir(parents=True, exist_ok=True)
+        confined = sandbox.read_only(writable=[cache, settings.folder, venv])
         empty = await trio.to_thread.run_sync(_listing, venv)
         while True:
             if sources and not self.builds:
@@ -168,15 +181,20 @@ class Installer:
         return command + (["--link-mode", "copy"] if self.sandbox else [])
 
     async def _in_sandbox(
-        self, argv: list[str], venv: Path, python: str, network: bool = False
+        self,
+        argv: list[str],
+        venv: Path,
+        python: str,
+        network: bool = False,
+        variables: Mapping[str, str] | None = None,
     ) -> None:
         """Run a program that may run the packages' code. It can write only to `venv`."""
         if self.sandbox is None:
-            await tools.run(argv, venv.parent, tools.uv_variables())
+            await tools.run(argv, venv.parent, tools.install_variables())
             return
         env = {
             name: value
-            for name, value in tools.uv_variables().items()
+            for name, value in {**tools.install_variables(), **(variables or {})}.items()
             if _FOR_BUILDS.fullmatch(name) and "@" not in value
         }
         env |= {"HOME": TMPDIR, "TMPDIR": TMPDIR} | loader.variables(loader.library_path())
@@ -206,6 +224,15 @@ class Installer:
     def _limits(self) -> Limits:
         # Installed packages don't count against the limit for a job's scratch files.
         return replace(self.limits, scratch_bytes=None)
+
+
+def _index_variables(found: indexes.Indexes) -> dict[str, str]:
+    """Return variables that name the machine's indexes, for a sandbox that lacks its files."""
+    extra = [url for url in found.extra if url.startswith("http") and url not in found.links]
+    variables = {"UV_INDEX": " ".join(extra)} if extra else {}
+    if found.default.startswith("http"):
+        variables["UV_DEFAULT_INDEX"] = found.default
+    return variables | dict(found.variables)
 
 
 def _listing(venv: Path) -> dict[str, tuple[int, int]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Mapping, Sequence
@@ -32,6 +33,19 @@ NOT_COMPILED: Final = r"/site-packages/(?!.*/site-packages/).+/tests/"
 """The pattern of files that get no bytecode: the packages' own tests, which jobs rarely import.
 They are about half of the source of NumPy, SciPy and pandas.
 """
+_ACCESS: Final = re.compile(
+    r"UV_((DEFAULT_|EXTRA_)?INDEX\w*|FIND_LINKS|TORCH_BACKEND|OFFLINE|\w+_(URL|MIRROR)"
+    r"|KEYRING_PROVIDER|CREDENTIALS_DIR|\w+_TOKEN|API_KEY|NATIVE_TLS|SYSTEM_CERTS|INSECURE_\w+"
+    r"|HTTP_RETRIES|\w+_TIMEOUT|CONCURRENT_\w+|STACK_SIZE|CACHE_DIR|NO_CACHE|GIT_LFS|PREVIEW\w*"
+    r"|CONFIG_FILE|NO_(SYSTEM_)?CONFIG|PYTHON_\w+|(NO_)?MANAGED_PYTHON|LIBC|NO_BUILD(_PACKAGE)?"
+    r"|SKIP_WHEEL_FILENAME_CHECK)"
+)
+"""uv's variables that say where packages and interpreters come from, and how to get them."""
+_VERSIONS: Final = re.compile(
+    r"UV_((BUILD_)?CONSTRAINT|OVERRIDE|EXCLUDE\w*|RESOLUTION|PRERELEASE|FORK_STRATEGY"
+    r"|NO_(SOURCES|BINARY)(_PACKAGE)?|NO_BUILD_ISOLATION)"
+)
+"""uv's variables that choose versions and files. `uv_settings.py` explains these kinds."""
 
 
 class EnvironmentFailed(PeerError):
@@ -50,12 +64,23 @@ def uv_program() -> str:
         ) from error
 
 
-def uv_variables(downloads: bool = False) -> dict[str, str]:
-    """Return the environment variables for uv. `downloads` allows it to download an interpreter."""
+def uv_variables() -> dict[str, str]:
+    """Return the environment variables under which uv chooses the versions of packages."""
+    choices = {name: value for name, value in os.environ.items() if _VERSIONS.fullmatch(name)}
+    return install_variables() | choices
+
+
+def install_variables(downloads: bool = False) -> dict[str, str]:
+    """Return the environment variables for uv once the versions are fixed.
+
+    `downloads` allows uv to download an interpreter. To install from this machine's indexes, use
+    `uv_settings.for_installs` instead.
+    """
     env = {
         name: value
         for name, value in os.environ.items()
         if name not in ("VIRTUAL_ENV", "CONDA_PREFIX")
+        and (not name.startswith("UV_") or _ACCESS.fullmatch(name))
     }
     # Without this setting, uv would obey a uv.toml in any parent folder, even one that another user
     # has placed in /tmp.
@@ -63,6 +88,7 @@ def uv_variables(downloads: bool = False) -> dict[str, str]:
     return env | {
         "UV_PYTHON_DOWNLOADS": "manual" if downloads else "never",
         "UV_NO_PROGRESS": "1",
+        "UV_NO_WRAP": "1",
         "NO_COLOR": "1",
     }
 
@@ -74,7 +100,7 @@ def compile_command(python: str, venv: Path) -> list[str]:
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
     """Run uv without a sandbox, and return its stdout. Raises EnvironmentFailed or OSError."""
-    return await run([uv_program(), *arguments], folder, uv_variables(downloads))
+    return await run([uv_program(), *arguments], folder, install_variables(downloads))
 
 
 async def run(
@@ -130,8 +156,12 @@ def _tail(fd: int, size: int) -> str:
 
 
 def extract_error(text: str) -> str:
-    """Extract the error message from uv's stderr, without progress lines and decoration."""
-    raw = text.splitlines()
+    """Extract the error message from uv's stderr, without progress lines and decoration.
+
+    Other members may see the message. An index's URL can have a password or a token in any part, so
+    only the host and the end of the path, which names the package, are kept.
+    """
+    raw = re.sub(r"(?i)(https?://)(?:\S*@)?([^\s`'\"),]*)", _shortened, text).splitlines()
     start = next(
         (i for i, line in enumerate(raw) if line.lstrip().startswith(("error", _CROSS))), 0
     )
@@ -141,6 +171,11 @@ def extract_error(text: str) -> str:
         return "uv failed and did not say why"
     more = len(kept) - MESSAGE_LINES_MAX
     return "\n".join(kept[:MESSAGE_LINES_MAX]) + (f"\n({more} more lines)" if more > 0 else "")
+
+
+def _shortened(url: re.Match[str]) -> str:
+    host, *path = url[2].partition("?")[0].rstrip("/").split("/")
+    return url[1] + "/".join([host, *(["...", path[-1]] if len(path) > 1 else path)])
 
 
 _CROSS: Final = "\u00d7"

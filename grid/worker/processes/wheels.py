@@ -130,7 +130,7 @@ class Target:
         """Ask the interpreter `python`, in `folder`. Raises EnvironmentFailed or OSError."""
         site = str(Path(packaging.__file__).parents[1])
         command = [python, "-I", "-S", "-B", "-c", _DESCRIBE, site]
-        answer = await tools.run(command, folder, tools.uv_variables(), kept_bytes=1 << 20)
+        answer = await tools.run(command, folder, tools.install_variables(), kept_bytes=1 << 20)
         markers, *tags = answer.splitlines()
         return cls(json.loads(markers), tags)
 

@@ -31,6 +31,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("HOME", str(folder))
     monkeypatch.setenv("XDG_CONFIG_DIRS", str(folder / "system"))
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
+    # A test that falls back to PyPI by mistake must fail without reaching it.
+    monkeypatch.setenv("HTTPS_PROXY", "http://127.0.0.1:1")
     return folder
 
 

@@ -1,0 +1,148 @@
+"""Selects the settings of this machine that apply when uv installs a job's packages.
+
+uv's settings are of three kinds, whether they come from variables or from a `uv.toml`:
+
+- Some say where packages come from and how to get them: indexes, credentials, certificates,
+  proxies, the cache. These always apply.
+- Some choose versions, such as constraints and `exclude-newer`. These apply only on the submitter's
+  machine. A job's lock is final, and a peer that obeyed them would reject it or omit a package.
+- The rest say what a command does, such as `compile-bytecode` and `target`. These never apply.
+
+`tools.py` filters the variables. uv can't be told to ignore a part of a file, so this module writes
+a filtered copy of the files.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import tempfile
+import tomllib
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from grid.worker.processes import indexes, tools
+
+_LOCATIONS: Final = ("index-url", "extra-index-url", "find-links", "url")
+"""The keys whose values are URLs, or paths relative to the file."""
+_KEPT: Final = frozenset(
+    {
+        *_LOCATIONS,
+        *("pip", "index", "no-index", "index-strategy", "torch-backend", "offline"),
+        *("name", "default", "explicit", "format", "authenticate", "ignore-error-codes"),
+        *("keyring-provider", "native-tls", "system-certs", "allow-insecure-host"),
+        *("http-proxy", "https-proxy", "no-proxy", "concurrent-downloads"),
+        *("cache-dir", "no-cache", "cache-control", "preview", "preview-features"),
+        *("no-build", "no-build-package", "only-binary", "concurrent-builds"),
+        *("config-settings", "extra-build-dependencies", "extra-build-variables"),
+    }
+)
+"""The keys of the first kind, at the top of a file, in `[pip]` or in `[[index]]`."""
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings under which uv may use this machine's indexes."""
+
+    variables: dict[str, str]
+    """The complete environment for uv. It may contain credentials."""
+    indexes: indexes.Indexes
+    folder: Path
+    """A private folder to which uv must be able to write."""
+
+
+@asynccontextmanager
+async def for_installs(cache_dir: Path) -> AsyncIterator[Settings]:
+    """Yield this machine's settings, with pip's index if uv has none.
+
+    The settings need a temporary folder in `cache_dir`, which no job may be able to read. Raises
+    EnvironmentFailed if uv rejects the settings, and OSError if the disk fails.
+    """
+    with tempfile.TemporaryDirectory(".tmp", dir=cache_dir) as name:
+        folder, env = Path(name), tools.install_variables()
+        env["TMPDIR"] = name
+        # uv understands a later version of TOML than Python does. If we can't read a file, uv gets
+        # the originals, and reports any real mistake in them.
+        with suppress(tomllib.TOMLDecodeError, UnicodeDecodeError, PermissionError):
+            await trio.to_thread.run_sync(_write_filtered, folder / "uv.toml", env)
+            env.pop("UV_NO_CONFIG", None)
+            env["UV_CONFIG_FILE"] = str(folder / "uv.toml")
+        # uv locks the credentials of `uv auth login` in order to read them, and silently goes
+        # without them if their folder is read-only. It therefore gets a copy.
+        stored = (await tools.run([tools.uv_program(), "auth", "dir"], folder, env)).strip()
+        env["UV_CREDENTIALS_DIR"] = str(folder / "credentials")
+        with suppress(FileNotFoundError, PermissionError):
+            await trio.to_thread.run_sync(shutil.copytree, stored, env["UV_CREDENTIALS_DIR"])
+        found = await trio.to_thread.run_sync(
+            indexes.configured, tools.uv_program(), env, abandon_on_cancel=True
+        )
+        yield Settings(env | dict(found.variables), found, folder)
+
+
+def files(env: Mapping[str, str]) -> list[Path]:
+    """Return the machine's files that uv reads under `env`. The first has precedence."""
+    if env.get("UV_CONFIG_FILE"):
+        return [Path(env["UV_CONFIG_FILE"]).absolute()]
+    if _is_set(env, "UV_NO_CONFIG"):
+        return []
+    user = env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    shared = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
+    groups = [[user], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else shared]
+    candidates = [[Path(folder, "uv/uv.toml") for folder in group] for group in groups]
+    return [file for group in candidates for file in list(filter(os.path.isfile, group))[:1]]
+
+
+def _is_set(env: Mapping[str, str], name: str) -> bool:
+    return env.get(name, "").lower() in ("1", "true", "t", "yes", "y", "on")
+
+
+def _write_filtered(target: Path, env: Mapping[str, str]) -> None:
+    """Combine the machine's files into `target`, with only the settings of the first kind."""
+    settings: dict[str, Any] = {}
+    for file in files(env):
+        table = tomllib.loads(file.read_text(encoding="utf-8"))
+        settings = _combined(settings, _filtered(table, file.parent))
+    # Several files may each have a default index, or an index of one name, but one file may not.
+    distinct: list[dict[str, Any]] = []
+    for index in settings.get("index", ()):
+        if not any(
+            index.get(key) and index[key] == earlier.get(key)
+            for earlier in distinct
+            for key in ("name", "default")
+        ):
+            distinct.append(index)
+    settings["index"] = distinct
+    text = "".join(f"{key} = {_toml(value)}\n" for key, value in settings.items())
+    target.write_text(text, encoding="utf-8")
+
+
+def _filtered(value: Any, base: Path, key: str = "pip") -> Any:
+    """Return the value of `key` with only the keys in `_KEPT`, and with absolute paths."""
+    if isinstance(value, list):
+        return [_filtered(each, base, key) for each in value]
+    if isinstance(value, dict) and key in ("pip", "index"):
+        return {name: _filtered(each, base, name) for name, each in value.items() if name in _KEPT}
+    if isinstance(value, str) and key in _LOCATIONS and "://" not in value:
+        return os.path.join(base, value)
+    return value
+
+
+def _combined(first: Any, second: Any) -> Any:
+    """Combine two files' values as uv does: lists are joined, and otherwise the first wins."""
+    if isinstance(first, dict) and isinstance(second, dict):
+        return second | {key: _combined(value, second.get(key)) for key, value in first.items()}
+    return first + second if isinstance(first, list) and isinstance(second, list) else first
+
+
+def _toml(value: object) -> str:
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_toml(k)} = {_toml(v)}" for k, v in value.items()) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_toml, value)) + "]"
+    return json.dumps(value, ensure_ascii=False, default=str)
