@@ -218,7 +218,11 @@ def _wants_json(name: str, argv: list[str]) -> bool:
     This is checked before parsing, so that parsing errors are printed as JSON too.
     """
     if name in ("submit", "run"):
-        ends = (i for i, word in enumerate(argv) if word == "--" or word.endswith((".py", ".sh")))
+        ends = (
+            i
+            for i, word in enumerate(argv)
+            if word in ("--", "-m") or word.endswith((".py", ".sh"))
+        )
         argv = argv[: next(ends, len(argv))]
     return "--json" in argv
 

@@ -32,6 +32,11 @@ Json = Annotated[
     bool,
     typer.Option("--json", help="Print the output as JSON.", callback=_set_json, is_eager=True),
 ]
+Module = Annotated[
+    bool,
+    typer.Option("--module", "-m", help="Run the named module in place of a file, like python -m."),
+]
+"""This is a flag, and the name takes the script's place. Options after it thus go to the module."""
 Overwrite = Annotated[
     bool, typer.Option("--overwrite", help="Replace existing files. This is the default.")
 ]

@@ -28,11 +28,13 @@ import typer
 
 from cli.display.console import console
 from cli.errors import FAILED, Failure
-from cli.options import Debug
+from cli.options import Debug, Module
 from grid.api.session.launch import OWN_PYTHON
 from grid.ipc.errors import PackError
 
 if TYPE_CHECKING:
+    from grid.packing.imports import Imports
+    from grid.packing.own_code.runnable import Runnable
     from grid.worker.processes.environment import Environment
 
 
@@ -43,6 +45,7 @@ def run(
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None,
+    module: Module = False,
     requirement: Annotated[
         list[str] | None,
         typer.Option(
@@ -61,13 +64,29 @@ def run(
     debug: Debug = False,
 ) -> None:
     """Run a script on this machine only, with the packages that it declares."""
-    python = python_for(script, requirement or [], requirements or [])
+    from grid.packing.own_code import runnable
+
+    texts, files = requirement or [], requirements or []
+    named = runnable.find(str(script), has_packages=bool(texts or files)) if module else None
+    path = script if named is None else named.file
+    python, found = _prepare(path, texts, files, named)
+    # The interpreter may not be the one in which the user's project is installed.
+    if folders := [str(folder) for folder in found.path if str(folder) not in sys.path]:
+        given = filter(None, [os.environ.get("PYTHONPATH")])
+        os.environ["PYTHONPATH"] = os.pathsep.join([*given, *folders])
     sys.stdout.flush()
-    os.execv(python, [python, str(script), *(arguments or [])])
+    os.execv(python, [python, *["-m"] * module, str(script), *(arguments or [])])
 
 
-def python_for(script: Path, texts: Sequence[str], files: Sequence[str] = ()) -> str:
-    """Return the path of an interpreter that has the script's declared packages.
+def python_for(script: Path, texts: Sequence[str]) -> str:
+    """Return the path of an interpreter that has the script's packages (see `_prepare`)."""
+    return _prepare(script, texts)[0]
+
+
+def _prepare(
+    script: Path, texts: Sequence[str], files: Sequence[str] = (), module: Runnable | None = None
+) -> tuple[str, Imports]:
+    """Return the path of an interpreter that has the script's packages, and the script's imports.
 
     `texts` lists further requirements to install, and `files` lists requirements files. A script
     without a header also gets its project's packages, if it imports one that this Python lacks.
@@ -77,16 +96,27 @@ def python_for(script: Path, texts: Sequence[str], files: Sequence[str] = ()) ->
     """
     from grid.ipc import script_header
     from grid.packing import implied, imports
-    from grid.packing.packages.choose import Wanted, choose
+    from grid.packing.auto_files import FileCollector
+    from grid.packing.packages.choose import Wanted, choose, declared_by
     from grid.packing.packages.shipment import ship
 
-    text, tree = imports.parse(script)
-    needed = implied.requirements([script, *imports.local_modules(script, tree)])
+    is_installed = module is not None and module.package is None
+    text, tree = ("", ast.parse("")) if is_installed else imports.parse(script)
     options = {"with": texts, "requirements": files}
     header = script_header.read(script, text)
-    choice = choose(Wanted(script, header, options, needed, _lacking(script, tree), (), False))
+    collector = FileCollector(Path.cwd(), script.resolve(), module.name if module else "")
+    try:
+        found = imports.walk(tree, collector, declared_by(header, options), module)
+    # Nothing is sent, so the limits of packing don't apply. Python reports the other errors itself.
+    except PackError:
+        found = imports.Imports()
+    needed = implied.requirements([] if is_installed else [script, *found.files])
+    lacking = {
+        name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
+    }
+    choice = choose(Wanted(script, header, options, needed, lacking, (), False))
     if not choice.packages:
-        return sys.executable
+        return sys.executable, found
     import platformdirs
     import trio
 
@@ -103,20 +133,7 @@ def python_for(script: Path, texts: Sequence[str], files: Sequence[str] = ()) ->
             built = trio.run(partial(ensure, wheels=wheels))
         except environment.EnvironmentFailed as error:
             raise Failure("environment", str(error), status=FAILED) from None
-    return _interpreter(built, cache / "run")
-
-
-def _lacking(script: Path, tree: ast.Module) -> dict[str, str]:
-    """Return the script's foreign imports that this Python can't satisfy, with their places."""
-    from grid.packing import imports
-    from grid.packing.auto_files import FileCollector
-
-    try:
-        foreign = imports.walk(script, tree, FileCollector(Path.cwd(), script.resolve())).foreign
-    # Nothing is sent, so the limits of packing don't apply. Python reports the other errors itself.
-    except PackError:
-        return {}
-    return {name: at for name, at in foreign.items() if not find_spec(name.partition(".")[0])}
+    return _interpreter(built, cache / "run"), found
 
 
 def _interpreter(built: Environment, folder: Path) -> str:

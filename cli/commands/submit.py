@@ -23,10 +23,10 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -39,10 +39,13 @@ from cli.display.verify import checked_mode
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json, Overwrite
+from cli.options import Debug, Json, Module, Overwrite
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.peer.home import Home, parse_duration, parse_size
+
+if TYPE_CHECKING:
+    from grid.packing.own_code.runnable import Runnable
 
 ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
     "What it needs",
@@ -85,6 +88,7 @@ def submit(
     arguments: Annotated[
         list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None,
+    module: Module = False,
     file: Annotated[
         list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)
     ] = None,
@@ -332,9 +336,13 @@ def submit(
         raise UsageError("--stdin and --each-line can't both read stdin", "give one of them a file")
     try:
         with termination_raises():
-            found = command_jobs.command_of(words, before == "--", each, each_line, array)
-            command, words = (found, words) if isinstance(found, Command) else (None, found)
-            job = Job(Path(words[0]), words[1:], given, stdin, detach, output, [], names, command)
+            job = Job(Path(words[0]), words[1:], given, stdin, detach, output, [], names)
+            if module:
+                job = _as_module(job, words[0], bool(each or each_line or array))
+            else:
+                found = command_jobs.command_of(words, before == "--", each, each_line, array)
+                command, words = (found, words) if isinstance(found, Command) else (None, found)
+                job = replace(job, script=Path(words[0]), arguments=words[1:], command=command)
             status = _submit(job, local)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
@@ -358,16 +366,32 @@ class Job:
     option_names: Sequence[str] = ()
     command: Command | None = None
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
+    module: Runnable | None = None
+    """The module that `-m` names. `script` is then its file."""
 
     @property
     def called(self) -> str:
         """The job's name as it appears in messages."""
-        return str(self.options.get("name") or (self.command or self.script).name)
+        return str(self.options.get("name") or (self.command or self.module or self.script).name)
 
     def print_notes(self) -> None:
         """Print the collected notes to stderr."""
         for note in self.notes:
             console.say(note, "yellow" if note.startswith("warning:") else "dim")
+
+
+def _as_module(job: Job, name: str, has_items: bool) -> Job:
+    """Return the job that runs the module `name`. Raises UsageError or PackError."""
+    from grid.packing.own_code import runnable
+
+    if has_items:
+        raise UsageError(
+            "-m can't be combined with --each, --each-line or --array",
+            "have the module call grid.map, or give the path of a script",
+        )
+    has_packages = "with" in job.options or "requirements" in job.options
+    module = runnable.find(name, has_packages=has_packages)
+    return replace(job, script=Path(os.path.relpath(module.file)), module=module)
 
 
 def _submit(job: Job, local: int | None) -> int:
@@ -623,6 +647,7 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
             staging,
             option_names=job.option_names,
             peers_index=peers_index,
+            module=job.module,
         )
     job.notes.extend(submission.notes)
     import msgspec

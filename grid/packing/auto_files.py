@@ -9,9 +9,9 @@ CSV files are sent.
 Two rules apply:
 
 - To protect the user's other files, a file is sent only if it lies below the script's folder, the
-  working folder or a path in the script's arguments. The target of a symbolic link must lie there
-  too. Dotfiles are never sent. Nor is a peer's home, the folder in which the grid's daemon keeps
-  its secret key.
+  working folder, a project whose code is sent, or a path in the script's arguments. The target of
+  a symbolic link must lie there too. Dotfiles are never sent. Nor is a peer's home, the folder in
+  which the grid's daemon keeps its secret key.
 - A path or pattern may match several files. Either all of them are sent, or none. A script that saw
   only half of them would silently give a wrong result.
 
@@ -94,13 +94,16 @@ class Group:
 class FileCollector:
     """Collects the files that strings refer to. It implements `path_literals.Finder`.
 
-    `cwd` and the folder of `script` are called the two base folders below. A method's argument
-    `near` is the folder of the file in which the string was found. Dictionaries whose values are
-    None serve as ordered sets.
+    A method's argument `near` is the folder of the file in which the string was found. Dictionaries
+    whose values are None serve as ordered sets.
     """
 
     cwd: Path
     script: Path
+    module: str = ""
+    """The name that was given to `-m`, if `script` is the file of that module."""
+    code_folders: dict[Path, None] = field(default_factory=dict)
+    """The folders and projects from which the user's other code is imported."""
     groups: dict[str, Group] = field(default_factory=dict)
     """The candidates for packing, keyed by absolute path or pattern."""
     folders: dict[Path, None] = field(default_factory=dict)
@@ -127,6 +130,16 @@ class FileCollector:
     """
     _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
+
+    @property
+    def bases(self) -> tuple[Path, ...]:
+        """The base folders. Files below them may be sent, but merely naming one sends nothing."""
+        return (self.cwd, self.script.parent, *self.code_folders)
+
+    @property
+    def typed(self) -> str:
+        """The script as it is given to `grid submit`."""
+        return f"-m {self.module}" if self.module else os.path.relpath(self.script)
 
     def exists_near(self, text: str, near: Path) -> bool:
         """Return whether `text` refers to an existing file or folder that may be sent."""
@@ -294,14 +307,13 @@ class FileCollector:
 
     def _is_outside(self, path: str) -> bool:
         within = any(
-            Path(path).is_relative_to(folder)
-            for folder in (self.cwd, self.script.parent, *self.argument_paths)
+            Path(path).is_relative_to(folder) for folder in (*self.bases, *self.argument_paths)
         )
         return not within and not self._is_above(path) and os.path.exists(path)
 
     def _note_link(self, path: str) -> None:
         """Record the symbolic link in `path`, if any, that prevents the path from being sent."""
-        for folder in (self.cwd, self.script.parent) if os.path.exists(path) else ():
+        for folder in self.bases if os.path.exists(path) else ():
             for step in reversed((Path(path), *Path(path).parents)):
                 if (
                     folder in step.parents
@@ -324,7 +336,7 @@ class FileCollector:
 
     def _is_above(self, path: str) -> bool:
         """Return whether `path` is a base folder or an ancestor of one."""
-        return any(folder.is_relative_to(path) for folder in (self.cwd, self.script.parent))
+        return any(folder.is_relative_to(path) for folder in self.bases)
 
     def _allowed(self, path: str) -> bool:
         """Return whether `path` is readable and may be sent.
@@ -332,7 +344,7 @@ class FileCollector:
         It must lie below a base folder or a path in the script's arguments, and must be neither a
         dotfile nor in a peer's home.
         """
-        for folder in (self.cwd, self.script.parent, *self.argument_paths):
+        for folder in (*self.bases, *self.argument_paths):
             if Path(path).is_relative_to(folder):
                 target = os.path.realpath(path)
                 base = os.path.realpath(folder)

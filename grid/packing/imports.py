@@ -3,14 +3,16 @@
 `pack.py` calls this module during `grid submit`. The source is parsed and never executed. Each
 imported module is one of three kinds:
 
-- A local module lies in the script's folder, or in a folder that the source adds to `sys.path`. It
-  is packed with the script, and its imports are followed too.
+- A local module lies in the script's folder, in a folder that the source adds to `sys.path`, or in
+  another of the user's folders on the import path (see `own_code/`). It is packed with the script,
+  and its imports are followed too.
 - A module of the standard library needs nothing.
 - Any other module is called foreign, and a package must provide it (see `packages/`).
 
 An import may be allowed to fail, as in a `try` that catches ImportError or under
 `if TYPE_CHECKING`. Its module doesn't count as foreign, because a false error would block a valid
-script.
+script. Nor is the import path searched for it, unless the job depends on that path anyway. A script
+that runs without the path thus also runs on peers of earlier releases.
 """
 
 from __future__ import annotations
@@ -21,13 +23,24 @@ import os
 import re
 import sys
 import tokenize
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
+from grid.packing.own_code import metadata
+from grid.packing.own_code.import_path import (
+    ImportPath,
+    Location,
+    extensions,
+    has_python,
+    is_regular,
+)
+from grid.packing.own_code.runnable import Runnable
+from grid.packing.packages.provided import candidates
+from grid.packing.packages.resolver import name_of
 from grid.packing.path_literals import last_name
 
 FILES_MAX = 20_000
@@ -42,6 +55,8 @@ MODULE = re.compile(r"([A-Za-z_]\w*)(?:([.:\0])|\Z)")
 """Matches a string that may be a module's name or begin with one, such as "plugins.csv:load". NUL
 stands for an unknown part of the string (see `path_literals.UNKNOWN`).
 """
+READS_METADATA = ("importlib.metadata", "importlib_metadata", "pkg_resources")
+"""The modules through which code can read the version and the entry points of its project."""
 
 
 @dataclass
@@ -56,19 +71,39 @@ class Imports:
     """The top-level names in all absolute imports, including those that are allowed to fail."""
     search: list[Path] = field(default_factory=list)
     """The folders searched for local modules: the script's folder and additions to `sys.path`."""
+    places: dict[tuple[str, Path], None] = field(default_factory=dict)
+    """The name and place of each top-level local module that lies outside those folders. A place is
+    the path of a module's folder, or that of its file without the suffix.
+    """
+    path: list[Path] = field(default_factory=list)
+    """The folders that contain those places, in the order of the import path."""
+    metadata: dict[str, str] = field(default_factory=dict)
+    """The metadata of the user's own projects, as the text of each file by its relative path."""
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
 
 
-def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
-    """Return the imports of the script and of its local modules.
+def walk(
+    tree: ast.Module,
+    collector: FileCollector,
+    declared: Collection[str] = (),
+    module: Runnable | None = None,
+) -> Imports:
+    """Return the imports of the collector's script and of its local modules.
 
-    `collector` receives every file path that appears in these modules. Raises PackError for a
-    syntax error, and for a local module named `grid`.
+    `tree` is the script's syntax tree, and `declared` lists the requirements that the user has
+    named. If the script is run with `-m`, it is `module`. `collector` receives every file path that
+    appears in the modules. Raises PackError for a syntax error or a local module named `grid`.
     """
-    search = [collector.script.parent]
+    search = [collector.script.parent if module is None else collector.cwd]
+    packages = {*map(name_of, declared)}
+    # The user's module that `-m` names is never replaced by a package.
+    own = module.name.partition(".")[0] if module and module.package is not None else ""
+    path = ImportPath(
+        collector.script, lambda top: bool(packages and top != own and candidates(top) & packages)
+    )
     while True:
-        found = _Walk(collector, search).run(tree)
+        found = _Walk(collector, search, path).run(tree, module)
         if len(found.search) == len(search):
             return found
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
@@ -76,96 +111,176 @@ def walk(script: Path, tree: ast.Module, collector: FileCollector) -> Imports:
         search = found.search
 
 
-def local_modules(script: Path, tree: ast.Module) -> list[Path]:
-    """Return the files of the local modules that the script imports directly."""
-    return [
-        file
-        for name, _ in _imports(tree, "")
-        if name.partition(".")[0] != "grid"
-        for file, _ in _local(script.parent, name) or ()
-    ]
-
-
 class _Walk:
     """One traversal of the script's imports, with a fixed list of folders to search."""
 
-    def __init__(self, collector: FileCollector, search: list[Path]) -> None:
+    def __init__(self, collector: FileCollector, search: list[Path], path: ImportPath) -> None:
         self._collector = collector
         self._found = Imports(search=[*search])
         self._folders = search
         self._beside = {name.partition(".")[0] for folder in search for name in os.listdir(folder)}
+        self._path = path
         self._seen = {collector.script}
-        self._taken: set[str] = set()
+        self._taken: dict[Path, str] = {}
         self._queue: list[tuple[Path, ast.Module, str]] = []
+        # These imports, with their "file:line", wait until the import path is searched for all of
+        # them at once.
+        self._waiting: dict[str, str] = {}
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
+        # The script can run without these top-level modules. A name's value is True if the source
+        # may pass it to a function such as `import_module`.
+        self._optional: dict[str, bool] = {}
+        self._reads_metadata = False
         # The `FileCollector` makes one group of files for each path or pattern in the source. Some
         # of those files may be Python modules. This counts the groups that have already been
         # searched for modules.
         self._groups = 0
 
-    def run(self, tree: ast.Module) -> Imports:
+    def run(self, tree: ast.Module, module: Runnable | None) -> Imports:
         """Return the modules that are reachable from the script, whose syntax tree is `tree`."""
-        self._queue = [(self._collector.script, tree, "")]
-        self._follow(strict=True)
-        while self._later:
-            path = self._later.pop()
-            if path in self._seen:
-                continue
-            self._seen.add(path)
-            # A file that does not parse may be a template that is never imported.
-            with contextlib.suppress(PackError):
-                self._queue = [(path, parse(path)[1], self._package(path))]
-                self._follow(strict=False)
-        self._found.files.discard(self._collector.script)
-        return self._found
+        found, script = self._found, self._collector.script
+        self._queue = [(script, tree, (module and module.package) or "")]
+        if module is not None:
+            self._import(module.name, f"-m {module.name}")
+        while self._queue or self._waiting:
+            self._follow(strict=True)
+            waiting, self._waiting = self._waiting, {}
+            locations = self._path.locate(name.partition(".")[0] for name in waiting)
+            for name, where in waiting.items():
+                self._import(name, where, locations[name.partition(".")[0]])
+        self._follow_optional()
+        if self._uses_path or self._reads_metadata:
+            folders = [*self._folders, *(place.parent for _, place in found.places)]
+            found.metadata = metadata.files(self._path, [script, *found.files], folders)
+            for name in metadata.entry_modules(found.metadata):
+                self._may_import(name)
+            self._follow_optional()
+        folders = [place.parent for _, place in found.places]
+        found.path = [
+            *dict.fromkeys([*filter(folders.__contains__, self._path.variable), *folders])
+        ]
+        found.files.discard(script)
+        return found
+
+    @property
+    def _uses_path(self) -> bool:
+        return bool(self._found.places or self._collector.module)
 
     def _follow(self, strict: bool) -> None:
-        """Analyse the queued modules. Record their foreign imports only if `strict` is true."""
+        """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
             path, tree, package = self._queue.pop()
-            for name, line in _imports(tree, package):
-                self._import(
-                    name, f"{os.path.relpath(path, self._collector.script.parent)}:{line}", strict
-                )
+            shown = os.path.relpath(path, self._folders[0])
+            for name, line, guarded in _imports(tree, package):
+                self._reads_metadata |= name in READS_METADATA
+                if strict and not guarded:
+                    self._import(name, f"{shown}:{line}")
+                else:
+                    self._may_import(name)
             self._found.mentioned.update(_mentioned(tree) if strict else ())
             self._names(path, tree)
 
-    def _import(self, name: str, where: str, strict: bool) -> None:
+    def _import(self, name: str, where: str, location: Location | None = None) -> None:
+        """Follow an import that must succeed. `location` is the import path's answer, if known."""
         top = name.partition(".")[0]
         if top == "grid":
             _check_grid(self._folders[0])
-            self._found.uses_grid |= strict
+            self._found.uses_grid = True
             return
-        if top in sys.builtin_module_names or top == "__future__":
+        if top in sys.builtin_module_names or top in ("__future__", "__main__"):
             return
-        local = self._local(name)
-        if local is None:
-            if strict and top not in sys.stdlib_module_names and top != "__main__":
-                self._found.foreign.setdefault(name, where)
+        if location is None and self._is_for_path(top):
+            self._waiting.setdefault(name, where)
             return
-        for file, inside in local:
-            if file not in self._seen and file.suffix == ".py":
-                self._seen.add(file)
-                self._queue.append((file, parse(file)[1], inside))
+        places = self._places(name, location or Location())
+        if not places and top not in sys.stdlib_module_names:
+            self._found.foreign.setdefault(name, where)
+        for place in places:
+            self._take(top, place)
+            for file, inside in _local(place, name):
+                if file not in self._seen:
+                    self._seen.add(file)
+                    self._queue.append((file, parse(file)[1], inside))
 
-    def _local(self, name: str) -> list[tuple[Path, str]] | None:
-        """Return the files that run when `name` is imported, or None if it is not a local module.
+    def _may_import(self, name: str, by_name: bool = False) -> None:
+        """Send a module if it is local, without requiring it or anything that it imports."""
+        top = name.partition(".")[0]
+        if top == "grid" or top in sys.builtin_module_names:
+            return
+        if top in self._beside:
+            with contextlib.suppress(PackError):
+                for place in self._places(top, Location()):
+                    self._take(top, place)
+                    self._later += [file for file, _ in _local(place, name)]
+        if self._is_for_path(top):
+            self._optional[top] = by_name or self._optional.get(top, False)
+        for known, place in self._found.places:
+            self._later += [file for file, _ in _local(place, name)] if known == top else []
 
-        The module's whole top-level package is added to the files to pack.
+    def _follow_optional(self) -> None:
+        while True:
+            while self._later:
+                if (path := self._later.pop()) not in self._seen:
+                    self._seen.add(path)
+                    # A file that does not parse may be a template that is never imported.
+                    with contextlib.suppress(PackError):
+                        self._queue = [(path, parse(path)[1], self._package(path))]
+                        self._follow(strict=False)
+            names = [name for name, by_name in self._optional.items() if by_name or self._uses_path]
+            if not names:
+                return
+            for name, location in self._path.locate(names).items():
+                del self._optional[name]
+                for place in filter(is_regular, location.own):
+                    with contextlib.suppress(PackError):
+                        self._take(name, place)
+
+    def _is_for_path(self, top: str) -> bool:
+        """Return whether the import path decides where a top-level module is found."""
+        if top in self._beside and any(is_regular(folder / top) for folder in self._folders):
+            return False
+        return top not in sys.stdlib_module_names or any(
+            is_regular(folder / top) for folder in self._path.variable
+        )
+
+    def _places(self, name: str, location: Location) -> list[Path]:
+        """Return the places of the top-level module of `name`, or [] if `name` is not local.
+
+        As in Python, the first regular module wins, and otherwise all folders of that name make up
+        a namespace package.
         """
         top = name.partition(".")[0]
-        for folder in self._folders:
-            local = _local(folder, name)
-            if local is None:
-                continue
-            if top not in self._taken:
-                self._taken.add(top)
-                files = module_files(folder, top)
-                self._found.files.update(files)
-                self._later += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
-            return local
-        return None
+        near = [folder / top for folder in self._folders if top in self._beside]
+        if regular := next(filter(is_regular, (*near, *location.own)), None):
+            return [regular]
+        if top in sys.stdlib_module_names:
+            return []
+        near = [*filter(has_python, near)]
+        # A part of the namespace that the user's folders lack is left to an installed package.
+        parts = name.split(".")[1:2]
+        far = [
+            place
+            for place in location.own
+            if (is_regular(place / parts[0]) or has_python(place / parts[0]) if parts else not near)
+        ]
+        return [*dict.fromkeys([*near, *far])]
+
+    def _take(self, top: str, place: Path) -> None:
+        """Add all files of a top-level module to the files to pack. Raises PackError."""
+        if place in self._taken:
+            return
+        self._taken[place] = top
+        files = module_files(place.parent, place.name)
+        self._found.files.update(files)
+        self._later += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
+        if place.parent not in self._folders or place.name != top:
+            self._found.places[top, place] = None
+            self._collector.code_folders[place.parent] = None
+            # The project of a `src` folder has the data files that its code names.
+            above = place.parent.parent
+            if any(os.path.isfile(above / mark) for mark in ("pyproject.toml", "setup.py")):
+                self._collector.code_folders[above] = None
 
     def _names(self, path: Path, tree: ast.Module) -> None:
         """Search a module's strings for paths, additions to `sys.path` and module names, and follow
@@ -181,10 +296,9 @@ class _Walk:
             if (
                 match
                 and (match[2] or named.imports_by_name)
-                and match[1] in self._beside - sys.stdlib_module_names
+                and match[1] not in sys.stdlib_module_names
             ):
-                with contextlib.suppress(PackError):
-                    self._local(match[1])
+                self._may_import(match[1], named.imports_by_name)
         for group in [*self._collector.groups.values()][self._groups :]:
             self._groups += 1
             self._later += [Path(file) for file in group.files or () if file.endswith(".py")][
@@ -192,6 +306,9 @@ class _Walk:
             ]
 
     def _package(self, path: Path) -> str:
+        for place, top in self._taken.items():
+            if path.parent.is_relative_to(place):
+                return ".".join((top, *path.parent.relative_to(place).parts))
         for folder in self._folders:
             if path.is_relative_to(folder):
                 return ".".join(path.parent.relative_to(folder).parts)
@@ -227,20 +344,20 @@ def _check_grid(folder: Path) -> None:
 # ---- reading imports ----
 
 
-def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int]]:
-    """Yield the module name and line number of each import that is not allowed to fail.
+def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int, bool]]:
+    """Yield the module name and line number of each import, and whether it is allowed to fail.
 
-    Relative imports are resolved against `package`. They are yielded even if the source catches
-    their ImportError.
+    Relative imports are resolved against `package`. They count as required even if the source
+    catches their ImportError. Imports under `if TYPE_CHECKING` are left out.
     """
     queue: list[tuple[ast.AST, bool]] = [(tree, False)]
     while queue:
         node, guarded = queue.pop()
         if isinstance(node, ast.Import):
-            if not guarded:
-                yield from ((alias.name, node.lineno) for alias in node.names)
+            yield from ((alias.name, node.lineno, guarded) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
-            yield from _from(node, package, guarded)
+            may_fail = guarded and not node.level
+            yield from ((name, node.lineno, may_fail) for name in _from(node, package))
         elif isinstance(node, ast.Try | ast.TryStar):
             catches = any(_catches_import_error(handler.type) for handler in node.handlers)
             queue += ((child, guarded or catches) for child in node.body)
@@ -266,7 +383,7 @@ def _mentioned(tree: ast.Module) -> Iterator[str]:
             yield node.module.partition(".")[0]
 
 
-def _from(node: ast.ImportFrom, package: str, guarded: bool) -> Iterator[tuple[str, int]]:
+def _from(node: ast.ImportFrom, package: str) -> Iterator[str]:
     if not node.level:
         base = node.module or ""
     else:
@@ -275,10 +392,8 @@ def _from(node: ast.ImportFrom, package: str, guarded: bool) -> Iterator[tuple[s
         base = ".".join([*parts, *([node.module] if node.module else [])])
         if not base:
             return
-    if guarded and not node.level:
-        return
-    yield base, node.lineno
-    yield from ((f"{base}.{alias.name}", node.lineno) for alias in node.names if alias.name != "*")
+    yield base
+    yield from (f"{base}.{alias.name}" for alias in node.names if alias.name != "*")
 
 
 def _catches_import_error(handler: ast.expr | None) -> bool:
@@ -309,46 +424,25 @@ def _is_type_checking(test: ast.expr) -> bool:
 # ---- local modules ----
 
 
-def _local(folder: Path, name: str) -> list[tuple[Path, str]] | None:
-    """Return the files that run when the dotted `name` is imported from `folder`.
+def _local(place: Path, name: str) -> list[tuple[Path, str]]:
+    """Return the source files that run when the dotted `name` is imported.
 
-    Each file is paired with the name of its package. The last part of `name` may be an attribute
-    instead of a module. Return None if `folder` has no such top-level module.
+    `place` is that of the top-level module. Each file is paired with the name of its package. The
+    last part of `name` may be an attribute instead of a module.
     """
     files: list[tuple[Path, str]] = []
-    here = folder
+    here = place.parent
     parts = name.split(".")
-    for position, part in enumerate(parts):
-        if (here / part / "__init__.py").is_file():
-            here = here / part
+    for position, part in enumerate([place.name, *parts[1:]]):
+        here = here / part
+        if (here / "__init__.py").is_file():
             files.append((here / "__init__.py", ".".join(parts[: position + 1])))
-        elif (file := here / f"{part}.py").is_file():
+        elif (file := Path(f"{here}.py")).is_file():
             files.append((file, ".".join(parts[:position])))
             break
-        elif _extensions(here, part):
-            break
-        elif (
-            (here / part).is_dir()
-            and _has_python(here / part)
-            and (files or part not in sys.stdlib_module_names)
-        ):
-            here = here / part
-        elif position == 0:
-            return None
-        else:
+        elif extensions(here) or not here.is_dir():
             break
     return files
-
-
-def _has_python(folder: Path) -> bool:
-    """Return whether a folder without __init__.py is a namespace package rather than data."""
-    return any(folder.glob("*.py")) or any(folder.glob("*/*.py"))
-
-
-def _extensions(folder: Path, name: str) -> list[Path]:
-    return [
-        path for path in (*folder.glob(f"{name}.*.so"), folder / f"{name}.so") if path.is_file()
-    ]
 
 
 def module_files(folder: Path, top: str) -> list[Path]:
@@ -358,7 +452,7 @@ def module_files(folder: Path, top: str) -> list[Path]:
     """
     if not (folder / top).is_dir():
         return [
-            path for path in (folder / f"{top}.py", *_extensions(folder, top)) if path.is_file()
+            path for path in (folder / f"{top}.py", *extensions(folder / top)) if path.is_file()
         ]
     if (folder / f"{top}.py").is_file() and not (folder / top / "__init__.py").is_file():
         return [folder / f"{top}.py"]

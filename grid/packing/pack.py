@@ -28,12 +28,13 @@ from typing import Any
 
 from grid.ipc import script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, implied, imports, libraries, locale
+from grid.packing import archive, implied, imports, job_path, libraries, locale
 from grid.packing import auto_files as file_collector
 from grid.packing import inputs as pack_inputs
 from grid.packing import unsent as unsent_files
 from grid.packing.auto_files import FileCollector, Group
-from grid.packing.packages.choose import Wanted
+from grid.packing.own_code.runnable import Runnable
+from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.protocol import features
 
@@ -113,6 +114,7 @@ def pack(
     cache: Path | None = None,
     option_names: Container[str] = (),
     peers_index: Callable[[], str] | None = None,
+    module: Runnable | None = None,
 ) -> Submission:
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
@@ -120,26 +122,30 @@ def pack(
     comment, except that the lists "files" and "with" are concatenated and "env" is merged. `cache`
     is the folder for cached lock files, and defaults to one in the user's cache folder.
     `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
-    warned if one of them appears in `args`. `peers_index` is passed to `shipment.ship`.
+    warned if one of them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job
+    is run with `-m`, then `script` is the file of `module`.
 
     Raises PackError if the script can't be submitted as it is.
     """
     path = Path(script)
-    text, tree = _read(path)
+    is_installed = module is not None and module.package is None
+    text, tree = ("", ast.parse("")) if is_installed else _read(path)
     header = script_header.read(path, text)
     merged = merge_options(header.options, options)
-    real = path.resolve()
-    collector = FileCollector(Path.cwd(), real)
-    found = imports.walk(path, tree, collector)
+    real = path.resolve() if module is None else module.file
+    collector = FileCollector(Path.cwd(), real, module.name if module else "")
+    found = imports.walk(tree, collector, declared_by(header, options), module)
+    code = [*found.files] if is_installed else [real, *found.files]
     args = list(args)
     for word in args:
         collector.take_argument(word)
-    needed = implied.requirements([path, *found.files])
+    needed = implied.requirements(code)
     wanted = Wanted(path, header, options, needed, found.foreign, found.mentioned)
+    wanted.typed = collector.typed if module else ""
     shipment = pack_packages(wanted, staging, cache, peers_index)
     notes = shipment.notes
     words = dict.fromkeys(word.partition("=")[0] for word in args)
-    check_misplaced([word for word in words if word in option_names], [path, *found.files], notes)
+    check_misplaced([word for word in words if word in option_names], code, notes)
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
     inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
     for name in ("files", "with", "requirements"):
@@ -174,11 +180,12 @@ def pack(
             f"{', '.join(unsent)}; to send them, "
             f"add {ask}"
         )
-    snapshot = _snapshot(collector, found.files, placed, notes)
+    snapshot = _snapshot(collector, code, placed, notes)
+    needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.write(staging / "code.tar")
     staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
     return Submission(
-        name=str(merged.pop("name", "") or path.name),
+        name=str(merged.pop("name", "") or collector.module or path.name),
         script=snapshot.name(real),
         argv=args,
         code=str(staging / "code.tar"),
@@ -197,7 +204,7 @@ def pack(
         unsent=_write_unsent(snapshot, staging),
         # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
         # earlier release would reject before the call could declare its need.
-        needs=[features.GPUS] * ("gpus" in merged) + shipment.needs,
+        needs=[features.GPUS] * ("gpus" in merged) + needs,
     )
 
 
@@ -231,7 +238,7 @@ def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[
         raise PackError(
             "the script reads variables from .env, which is not sent: it may contain secrets",
             "pass the variables that the job needs: "
-            f"grid submit --env NAME=VALUE {os.path.relpath(collector.script)}",
+            f"grid submit --env NAME=VALUE {collector.typed}",
         )
     if names:
         notes.append(
@@ -295,7 +302,7 @@ def _snapshot(
     the source mentions. PackError is also raised if the script lists a folder that is too large for
     the archive. The script would otherwise silently give a wrong result.
     """
-    code = {collector.script, *(path for path in modules if path.suffix in CODE)}
+    code = {path for path in modules if path.suffix in CODE or path == collector.script}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
     if room < 0:
         largest = max(code, key=lambda path: path.stat().st_size)
@@ -315,8 +322,7 @@ def _snapshot(
             raise PackError(
                 f"the script lists the files in {file_collector.listed([group])}, "
                 "which is too large to send automatically",
-                f"grid submit --file {shlex.quote(group.label.rstrip('/'))} "
-                f"{os.path.relpath(collector.script)}",
+                f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {collector.typed}",
             )
     for path in sorted(
         {*modules} - {*map(Path, (*known, *inputs, *(each.path for each in omitted)))}
@@ -335,8 +341,7 @@ def _snapshot(
         )
     files = [Path(path) for path in (*known, *chosen)]
     folders = [
-        collector.cwd,
-        collector.script.parent,
+        *collector.bases,
         *(path.parent for path in (*files, *map(Path, inputs))),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
@@ -346,9 +351,7 @@ def _snapshot(
     if unsent_files.asks(code):
         sent = [*map(str, (*files, *collector.folders)), *inputs]
         reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
-        unsent, empty = unsent_files.unsent(
-            (collector.cwd, collector.script.parent), sent, reported
-        )
+        unsent, empty = unsent_files.unsent(collector.bases, sent, reported)
     return archive.FolderSnapshot(
         folders, files, {*collector.folders, *left, *empty}, left_names, unsent
     )

@@ -109,6 +109,7 @@ class Finder(Protocol):
 
     cwd: Path
     script: Path
+    module: str
     variables: dict[str, None]
     """The names, or prefixes such as "APP_", of environment variables that may be read."""
 
@@ -293,7 +294,7 @@ class _Reader:
                 value=ast.Attribute(value=ast.Name(id="sys"), attr="path"),
                 slice=ast.Constant(value=0),
             ):
-                return (ROOTED + str(self._script.parent),)
+                return (self._here if self._finder.module else ROOTED + str(self._script.parent),)
             case ast.Subscript(
                 value=ast.Attribute(value=ast.Name(id="sys"), attr="argv"),
                 slice=ast.Constant(value=0),

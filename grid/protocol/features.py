@@ -64,6 +64,11 @@ ctypes functions. See `grid.api.settings.prototypes`.
 SUPPLY: Final = "supply"
 """The peer answers the message `WheelsWanted`. See `grid.peer.wheels`."""
 
+IMPORT_PATH: Final = "import-path"
+"""The peer's processes import from the folders that a job's archive names, and can run a module as
+`python -m` does. See `grid.worker.child.import_path`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -78,6 +83,7 @@ ABILITIES: Final[dict[str, str]] = {
     WHEELS: "install packages that travel with a job",
     COMPILED: "pass the settings of compiled code on to tasks",
     SUPPLY: "share packages with machines that have no index",
+    IMPORT_PATH: "run a module with -m, or code that lies outside the script's folder",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -71,7 +71,7 @@ def _editable_in(site: str) -> tuple[str, ...]:
 
 
 def editable_root(dist_info: str) -> str:
-    """Return the project's folder if a `.dist-info` folder is that of an editable install, or ""."""
+    """Return the project's folder if this is the metadata of an editable install, or else ""."""
     text = _text(os.path.join(dist_info, "direct_url.json"))
     if '"editable":true' not in "".join(text.split()):
         return ""

@@ -26,13 +26,13 @@ from typing import Any, Final
 from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, auto_files, imports, inputs
+from grid.packing import archive, auto_files, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
 from grid.packing.pack import Submission, check_misplaced, check_outside, merge_options
-from grid.packing.packages.choose import Wanted
+from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.protocol import features
@@ -49,7 +49,7 @@ def imports_grid(program: Program) -> bool:
     path = Path(program.file)
     return (
         program.is_python
-        and imports.walk(path, imports.parse(path)[1], FileCollector(Path.cwd(), path)).uses_grid
+        and imports.walk(imports.parse(path)[1], FileCollector(Path.cwd(), path)).uses_grid
     )
 
 
@@ -70,7 +70,8 @@ def pack_command(
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
     specs = [(spec, cwd) for spec in options.get("files") or ()]
-    merged, wanted, code = _python_needs(program, options, collector, specs)
+    merged, wanted, found = _python_needs(program, options, collector, specs)
+    code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
     notes += shipment.notes
     template = None if items is None else Template(program.words)
@@ -114,12 +115,13 @@ def pack_command(
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
     parents = {os.path.dirname(os.path.abspath(path)) for path in (*shared, *above)}
     snapshot = archive.FolderSnapshot(
-        [cwd, *empty, *map(Path, parents)], map(Path, archived), empty, []
+        [cwd, *empty, *found.path, *map(Path, parents)], map(Path, archived), empty, []
     )
     (staging / "script").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "script"
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
+    needs = job_path.add(snapshot, collector, found, staging)
     snapshot.write(staging / "code.tar")
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
@@ -143,7 +145,7 @@ def pack_command(
         notes=notes,
         cwd=snapshot.name(cwd),
         lay_out=True,
-        needs=[features.COMMANDS, *shipment.needs],
+        needs=[features.COMMANDS, *needs, *shipment.needs],
     )
 
 
@@ -152,8 +154,8 @@ def _python_needs(
     options: Mapping[str, Any],
     collector: FileCollector,
     specs: list[tuple[str, Path]],
-) -> tuple[dict[str, Any], Wanted, list[Path]]:
-    """Return the job's options, the packages that it wants, and the files of its code.
+) -> tuple[dict[str, Any], Wanted, imports.Imports]:
+    """Return the job's options, the packages that it wants, and its script's imports.
 
     A Python script brings its modules, and the packages and options in its header. The header's
     files are added to `specs`. Any other program gets only the packages of `--with` and `-r`.
@@ -167,7 +169,7 @@ def _python_needs(
         specs += [(spec, script.parent) for spec in header.options.get("files", ())]
         if merged.get("stdin"):
             merged["stdin"] = str(script.parent / merged["stdin"])
-        found = imports.walk(script, tree, collector)
+        found = imports.walk(tree, collector, declared_by(header, options))
         if found.uses_grid:
             raise PackError(
                 f"{script.name} imports grid, so it can't run once for each item",
@@ -175,7 +177,7 @@ def _python_needs(
             )
     shown = Path(os.path.relpath(script))
     wanted = Wanted(shown, header, options, (), found.foreign, found.mentioned)
-    return merged, wanted, [script, *found.files] if program.file else []
+    return merged, wanted, found
 
 
 def _collect(program: Program, collector: FileCollector, has_items: bool) -> None:

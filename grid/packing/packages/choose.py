@@ -47,6 +47,13 @@ class Wanted:
     """The modules that the script imports only if they are installed."""
     any_python: bool = True
     """False if the job must run on this process's version of Python."""
+    typed: str = ""
+    """The script as it is given to `grid submit`, if that is not its path."""
+
+
+def declared_by(header: Header, options: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the requirements that a header and the command line's options name."""
+    return [*header.dependencies, *header.options.get("with", ()), *(options.get("with") or ())]
 
 
 @dataclass

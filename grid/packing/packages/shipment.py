@@ -25,6 +25,7 @@ from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
+from grid.packing.own_code import misplaced
 from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
@@ -62,7 +63,9 @@ def pack_packages(
     """
     choice = choose(wanted, cache)
     if choice.absent:
-        raise provided.undeclared(str(wanted.script), choice.absent)
+        typed = wanted.typed or str(wanted.script)
+        own = misplaced.imports(wanted.script, typed, choice.absent)
+        raise own or provided.undeclared(typed, choice.absent)
     return ship(choice, staging, peers_index)
 
 

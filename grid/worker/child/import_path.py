@@ -6,7 +6,7 @@ The job's archive may have a file that describes the path. It is a JSON object w
   precede the job's packages, count as the user's own code, and reach child processes.
 - "module" is the name that was given to `grid submit -m`, or "".
 
-`grid.packing.own_code.job_path` writes that file.
+`grid.packing.job_path` writes that file.
 """
 
 from __future__ import annotations

@@ -1,0 +1,58 @@
+"""Adds the files to a job's archive by which its processes find the user's own code.
+
+The code keeps its position relative to the script, so that paths built from `__file__` hold. The
+archive names the folders to import from (see `grid.worker.child.import_path`). A peer of an earlier
+release would ignore them, and might import a package of the same name. Such a job therefore needs
+the feature `IMPORT_PATH`. A job whose modules all lie beside its script needs nothing.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Final
+
+from grid.packing.archive import FolderSnapshot
+from grid.packing.auto_files import FileCollector
+from grid.packing.imports import Imports
+from grid.protocol import features
+from grid.worker.child.import_path import DESCRIPTION
+
+SITE: Final = ".grid/site"
+"""The folder in the archive for generated metadata and modules. It is on the job's import path."""
+RENAMED: Final = """\
+__path__ = [__import__("os").path.normpath(__file__ + {relative!r})]
+if __import__("os").path.exists(__path__[0] + "/__init__.py"):
+    __file__ = __path__[0] + "/__init__.py"
+    __spec__ = __import__("importlib.util").util.spec_from_file_location(__name__, __file__)
+    __loader__ = __spec__.loader
+    exec(__loader__.get_code(__name__))
+"""
+"""The source of a package that turns itself into the package in another folder. It stands in for
+the finder of an editable install that maps a name to a folder with a different name.
+"""
+
+
+def add(
+    snapshot: FolderSnapshot, collector: FileCollector, found: Imports, staging: Path
+) -> list[str]:
+    """Add the files to `snapshot`, and return the features that the job needs for them."""
+    texts = {}
+    is_needed = bool(found.places or collector.module)
+    if is_needed:
+        folders = [snapshot.name(folder) for folder in found.path]
+        texts[DESCRIPTION] = json.dumps({"path": [SITE, *folders], "module": collector.module})
+    for name, place in found.places:
+        if name != place.name:
+            relative = os.path.relpath(f"/{snapshot.name(place)}", f"/{SITE}/{name}/__init__.py")
+            texts[f"{SITE}/{name}/__init__.py"] = RENAMED.format(relative=f"/{relative}")
+    site = SITE if is_needed else snapshot.name(collector.script.parent)
+    texts |= {os.path.join(site, name): text for name, text in found.metadata.items()}
+    for number, (name, text) in enumerate(texts.items()):
+        file = snapshot.substitutes[name] = staging / f"generated-{number}"
+        file.write_text(text, "utf-8")
+        # The same code must give the same archive.
+        file.chmod(0o644)
+        os.utime(file, (0, 0))
+    return [features.IMPORT_PATH] if is_needed else []

@@ -1,0 +1,94 @@
+"""Supplies the metadata of the user's own projects, whose code is sent as source.
+
+Many packages begin with `__version__ = importlib.metadata.version(...)`, or load their plugins
+through entry points. A job gets a `.dist-info` folder for that, with only the files `METADATA` and
+`entry_points.txt`. The other files of an installed project describe this machine.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+from typing import Any, Final
+
+from packaging.utils import canonicalize_name
+
+from grid.api.pickling.module_origin import editable_root
+from grid.packing.own_code.import_path import ImportPath, is_peergrid
+
+ENTRY_POINTS: Final = "entry_points.txt"
+CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@")
+"""Matches the user and password in a URL, such as that of a dependency."""
+
+
+def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -> dict[str, str]:
+    """Return the metadata of each project that has a file of `code`, as texts by relative path.
+
+    `folders` are the user's own folders on the import path. Raises PackError.
+    """
+    found: dict[str, str] = {}
+    names = set()
+    for name, version, text, entry_points in _projects(path, code, folders):
+        name = canonicalize_name(name).replace("-", "_")
+        if name not in names and re.fullmatch(r"\w+-[\w.!+-]+", f"{name}-{version}"):
+            names.add(name)
+            folder = f"{name}-{version}.dist-info"
+            found[f"{folder}/METADATA"] = CREDENTIALS.sub("", text)
+            found[f"{folder}/{ENTRY_POINTS}"] = entry_points
+    return found
+
+
+def entry_modules(texts: dict[str, str]) -> list[str]:
+    """Return the modules that the entry points in a result of `files` refer to."""
+    return [
+        module
+        for name, text in texts.items()
+        if name.endswith(ENTRY_POINTS)
+        for module in re.findall(r"(?m)^[^\[=\n]+=\s*([\w.]+)", text)
+    ]
+
+
+def _projects(
+    path: ImportPath, code: Collection[Path], folders: Collection[Path]
+) -> Iterator[tuple[str, str, str, str]]:
+    """Yield (name, version, metadata, entry points), in the order of precedence."""
+
+    def has_code(root: Path) -> bool:
+        return not is_peergrid(root) and any(file.is_relative_to(root) for file in code)
+
+    for environment in path.environments:
+        for site in environment.sites:
+            for folder in sorted(Path(site).glob("*.dist-info")):
+                if (root := editable_root(str(folder))) and has_code(Path(root).resolve()):
+                    yield _described(Distribution.at(folder))
+    # `setup.py develop` leaves the metadata beside the code. Only installed copies have a RECORD.
+    for folder in filter(has_code, folders):
+        own = (each for each in distributions(path=[str(folder)]) if not each.read_text("RECORD"))
+        yield from sorted(map(_described, own))
+    if path.project is not None and has_code(path.project.root):
+        table = path.project.pyproject.get("project")
+        if isinstance(table, dict) and "name" in table and "version" in table:
+            name, version = str(table["name"]), str(table["version"])
+            text = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+            yield name, version, text, _entry_points(table)
+
+
+def _described(distribution: Distribution) -> tuple[str, str, str, str]:
+    text = distribution.read_text("METADATA") or distribution.read_text("PKG-INFO") or ""
+    name, version = (
+        "".join(re.findall(rf"(?m)^{key}: *(\S+)", text)[:1]) for key in ("Name", "Version")
+    )
+    return name, version, text, distribution.read_text(ENTRY_POINTS) or ""
+
+
+def _entry_points(table: dict[str, Any]) -> str:
+    """Return the entry points of a `[project]` table in the format of `entry_points.txt`."""
+    more = table.get("entry-points")
+    groups = {"console_scripts": table.get("scripts"), "gui_scripts": table.get("gui-scripts")}
+    return "".join(
+        f"[{group}]\n" + "".join(f"{name} = {value}\n" for name, value in points.items())
+        for group, points in (groups | (more if isinstance(more, dict) else {})).items()
+        if isinstance(points, dict)
+    )

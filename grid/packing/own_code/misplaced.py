@@ -1,0 +1,94 @@
+"""Explains an import of the user's own code that Python would not find.
+
+The usual advice for a missing module is `--with NAME`. If the module is the user's own, that would
+install a stranger's package of the same name. The project is therefore searched for the name first.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections import deque
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from grid.ipc.errors import PackError
+from grid.packing import project as projects
+from grid.packing.own_code.import_path import is_peergrid, is_regular
+
+DEPTH_MAX: Final = 3
+"""The search descends this many folders, which is enough for `libs/NAME/src`."""
+FOLDERS_MAX: Final = 500
+"""The search ends after this many folders, because the user is waiting for an error message."""
+
+
+def imports(script: Path, typed: str, missing: Mapping[str, str]) -> PackError | None:
+    """Return the error for the first missing module that is the user's own, or None.
+
+    `missing` maps dotted names to the "file:line" of an import. `typed` is the script as it is
+    given to `grid submit`.
+    """
+    folders = _folders(script)
+    for name, where in missing.items():
+        top = name.partition(".")[0]
+        if (folder := _holder(folders, name)) is None:
+            continue
+        hint = f"PYTHONPATH={_shown(folder)} grid submit {typed}"
+        if folder == Path.cwd() and script.resolve().is_relative_to(folder / top):
+            dotted = ".".join(script.resolve().relative_to(folder).with_suffix("").parts)
+            hint = f"grid submit -m {dotted.removesuffix('.__main__')}"
+        return PackError(f"{where} imports {top}, {_lies(folder, top)}", hint)
+    return None
+
+
+def module(name: str, script: Path) -> PackError | None:
+    """Return the error for `-m name` if that module is the user's own, or else None."""
+    folder, top = _holder(_folders(script), name), name.partition(".")[0]
+    if folder is None:
+        return None
+    return PackError(
+        f"-m {name} needs {top}, {_lies(folder, top)}",
+        f"PYTHONPATH={_shown(folder)} grid submit -m {name}",
+    )
+
+
+def _lies(folder: Path, top: str) -> str:
+    path = folder / top if os.path.isdir(folder / top) else folder / f"{top}.py"
+    return f"which Python doesn't find: {os.path.relpath(path)} is not on its import path"
+
+
+def _shown(folder: Path) -> str:
+    return shlex.quote(os.path.relpath(folder))
+
+
+def _holder(folders: list[Path], name: str) -> Path | None:
+    """Return the first folder from which the dotted `name`, or its top level, could be imported."""
+    parts = name.split(".")
+    for folder in folders:
+        # A folder without `__init__.py` counts only if it has the very module that is imported.
+        if any(is_regular(folder.joinpath(*parts[: count + 1])) for count in range(len(parts))):
+            return folder
+    return None
+
+
+def _folders(script: Path) -> list[Path]:
+    """Return the folders around the script that could be put on the import path, nearest first."""
+    project, above = projects.find(script), script.resolve().parent
+    while os.path.isfile(above / "__init__.py") and above != above.parent:
+        above = above.parent
+    starts = [Path.cwd(), above, *([project.root] if project else [])]
+    queue = deque((folder, 0) for folder in starts)
+    found: dict[Path, None] = {}
+    while queue and len(found) < FOLDERS_MAX:
+        folder, depth = queue.popleft()
+        marks = ("pyvenv.cfg", "conda-meta", *(["__init__.py"] if depth else []))
+        if folder in found or any(os.path.exists(folder / mark) for mark in marks):
+            continue
+        if is_peergrid(folder) or folder.name.endswith(("site-packages", "dist-packages")):
+            continue
+        found[folder] = None
+        if depth < DEPTH_MAX:
+            names = sorted(next(os.walk(folder), ("", [], []))[1])[:FOLDERS_MAX]
+            queue += ((folder / name, depth + 1) for name in names if not name.startswith("."))
+    return [*found]
