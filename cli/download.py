@@ -140,15 +140,23 @@ def fetch_in_place(
     _fetch(client, job, files, files.names, here, bounds, [here, script_folder])
 
 
-def fetch(client: Client, job: str, entries: Sequence[Entry], into: Path, prefix: str = "") -> None:
+def fetch(
+    client: Client,
+    job: str,
+    entries: Sequence[Entry],
+    into: Path,
+    prefix: str = "",
+    script: Path | None = None,
+) -> None:
     """Download all files into the folder `into`. Raises Failure if one can't be written.
 
     Leading `../` components and `prefix` are removed from the names, unless removing them would
-    give two files the same name.
+    give two files the same name. `script` is the job's script, if its path here is known.
     """
     files, folder = FileList(client, job, entries), os.path.abspath(into)
     names = _inside(files.names, prefix)
-    _fetch(client, job, files, names, folder, lambda name: folder, [os.curdir])
+    starts = [os.curdir, *([str(script.resolve().parent)] if script else [])]
+    _fetch(client, job, files, names, folder, lambda name: folder, starts)
 
 
 def _inside(given: list[str], prefix: str = "") -> list[str]:

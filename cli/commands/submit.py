@@ -607,14 +607,13 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
 
     try:
         files = follower.client.call("result", job=follower.job, stdout=False).get("files") or []
-        if output is None and job.command:
-            # A program that is not sent counts as lying in the working folder.
-            script = Path(job.command.program.file or "program")
-            fetch_in_place(follower.client, follower.job, files, script, job.command.mentioned)
-        elif output is None:
-            fetch_in_place(follower.client, follower.job, files, job.script, job.arguments)
+        # A program that is not sent counts as lying in the working folder.
+        script = Path(job.command.program.file or "program") if job.command else job.script
+        if output is None:
+            arguments = job.command.mentioned if job.command else job.arguments
+            fetch_in_place(follower.client, follower.job, files, script, arguments)
         else:
-            fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX)
+            fetch(follower.client, follower.job, files, output, OUTPUT_PREFIX, script)
     except ControlError as error:
         if status == 0:
             raise

@@ -78,6 +78,12 @@ def test_download_that_does_not_know_the_script(
     assert written(project) == {"grid-job/uv.lock", "grid-job/src/pyproject.toml"}
 
 
+def test_output_folder_with_a_script_of_any_name(project: Path) -> None:
+    (project / "tools").mkdir()
+    download.fetch(*offered({"uv.lock": (0o644, "")}), Path("tools"), script=Path("tools/run"))
+    assert written(project) == {"tools/grid-job/uv.lock"}
+
+
 def test_users_own_file_stays_and_the_folder_is_always_new(project: Path) -> None:
     (project / "requirements.txt").write_text("six")
     submit("requirements.txt", text="six")
