@@ -36,6 +36,7 @@ from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
+from grid.platform import proxies
 from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
@@ -167,6 +168,8 @@ def pack(
         )
         notes.append(f"each machine has its own {places}: {home}")
     given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
+    if merged.get("network"):
+        given |= {*proxies.proxies(os.environ), *proxies.CERTIFICATES}
     named = [
         name
         for word in collector.variables

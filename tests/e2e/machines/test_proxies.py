@@ -58,9 +58,11 @@ def test_job_has_the_proxies_and_certificates_of_each_machine(grid: Grid, tmp_pa
     near.start("--allow-network")
     far.start(near.invite, "--allow-network", "--tag", "far")
     jobs.see_each_other([near, far])
-    done = near.job(SCRIPT, "--network", "--env", "ALL_PROXY=given")
+    options = "--network", "--env", "ALL_PROXY=given"
+    done = near("submit", *options, near.script(SCRIPT), NO_PROXY="shell")
     assert done.status == 0, done.err
     assert "sandbox" not in done.err
+    assert "add --env" not in done.err
     own, other = "HTTP://ME:DECOY-NEAR@NEAR.INVALID", "HTTP://FAR.INVALID"
     assert json.loads(done.out) == [
         [own, "NEAR,ADDED", "", "GIVEN", own, True, ["both.pem", "public.pem"]],
