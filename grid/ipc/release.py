@@ -63,9 +63,7 @@ def is_older(version: str) -> bool:
 def would_misread(version: str, method: str, parameters: Iterable[str]) -> bool:
     """Return whether a peer of this version would accept the request but do something else."""
     names = (method, *(f"{method}.{name}" for name in parameters))
-    return is_older(version) and any(
-        order(version) < order(SINCE[name]) for name in names if name in SINCE
-    )
+    return any(order(version) < order(SINCE[name]) for name in names if name in SINCE)
 
 
 def difference(version: str) -> tuple[str, str] | None:

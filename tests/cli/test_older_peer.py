@@ -10,6 +10,7 @@ import pytest
 import trio
 
 import grid as package
+from cli.commands import submit as submit_command
 from grid.ipc import release
 from grid.ipc.control_client import POINTER_NAME, Client, ControlError
 from grid.peer import control
@@ -108,6 +109,20 @@ async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path
         with pytest.raises(ControlError, match="too old"):
             await trio.to_thread.run_sync(lambda: call(tmp_path / "home", method, **params))  # noqa: B023
     assert served == []
+
+
+async def test_a_peer_that_would_lose_a_jobs_wheels_does_not_get_the_job(start, tmp_path):
+    served = await start(SECOND, "0.4.0")
+
+    def submit(**submission: Any) -> None:
+        with Client.open(tmp_path / "home") as client:
+            list(submit_command._request(client, submission, detach=False))
+
+    with pytest.raises(ControlError, match="too old"):
+        await trio.to_thread.run_sync(lambda: submit(wheels=["a-1-py3-none-any.whl"]))
+    assert served == []
+    await trio.to_thread.run_sync(lambda: submit(wheels=[]))
+    assert served == ["submit"]
 
 
 async def test_the_socket_of_a_deep_home_of_the_first_release_is_found(start, tmp_path):

@@ -273,10 +273,7 @@ class Resolver:
         """Return the cache's file for a request, whose name depends on all that affects uv."""
         uv, env = self._uv
         variables = sorted(item for item in env.items() if item[0].startswith("UV_"))
-        shared = (env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep)
-        folders = (env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), *shared, "/etc")
-        files = [Path(env.get("UV_CONFIG_FILE", "")), *(Path(f, "uv/uv.toml") for f in folders)]
-        texts = [settings.text_of(file) for file in files if os.path.isfile(file)]
+        texts = [settings.text_of(file) for file in indexes.uv_files(env) if os.path.isfile(file)]
         key = repr((request, self.python, self.settings, self.machine, uv, variables, texts))
         return self.cache / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.toml"
 

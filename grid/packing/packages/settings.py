@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from grid.ipc.errors import PackError
 from grid.packing.project import PYPROJECT, Project, read_toml
+from grid.worker.processes.indexes import without_repeats
 
 PROJECT_ONLY: Final = re.compile(
     r".*dependencies|sources|workspace|.*environments|conflicts|.*groups|package|managed"
@@ -45,7 +46,7 @@ def combined(project: Project | None, header: Mapping[str, Any], folder: Path) -
         both_lists = isinstance(value, list) and isinstance(found.get(name), list)
         found[name] = [*value, *found[name]] if both_lists else value
     if isinstance(indexes := found.get("index"), list):
-        found["index"] = _without_repeats(indexes)
+        found["index"] = without_repeats(indexes)
     return found
 
 
@@ -121,19 +122,6 @@ def _indexes(settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:
     """Return the well-formed indexes. uv itself reports the others."""
     found = settings.get("index")
     return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []
-
-
-def _without_repeats(indexes: list[Any]) -> list[Any]:
-    """Keep the first index of each name, and the first default. uv rejects a second in one file."""
-    kept: list[Any] = []
-    for index in indexes:
-        if not isinstance(index, dict) or not any(
-            index.get(key) and index[key] == other.get(key)
-            for other in _indexes({"index": kept})
-            for key in ("name", "default")
-        ):
-            kept.append(index)
-    return kept
 
 
 def _absolute(value: Any, folder: Path, name: str = "") -> Any:

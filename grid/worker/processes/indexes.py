@@ -20,7 +20,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import platformdirs
 
@@ -106,6 +106,36 @@ def configured(uv: str, env: Mapping[str, str]) -> Indexes:
 def without_credentials(text: str) -> str:
     """Return `text` without the user names and passwords of the URLs in it."""
     return re.sub(r"(?<=://)[^/\s]*@", "", text)
+
+
+def without_repeats(found: list[Any]) -> list[Any]:
+    """Keep the first index of each name, and the first default. uv rejects a second in one file."""
+    kept: list[Any] = []
+    for index in found:
+        if not isinstance(index, dict) or not any(
+            index.get(key) and isinstance(other, dict) and index[key] == other.get(key)
+            for other in kept
+            for key in ("name", "default")
+        ):
+            kept.append(index)
+    return kept
+
+
+def uv_files(env: Mapping[str, str]) -> list[Path]:
+    """Return the machine's files that uv reads under `env`. The first has precedence."""
+    if env.get("UV_CONFIG_FILE"):
+        return [Path(env["UV_CONFIG_FILE"]).absolute()]
+    if _is_set(env, "UV_NO_CONFIG"):
+        return []
+    user = env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    shared = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
+    groups = [[user], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else shared]
+    candidates = [[Path(folder, "uv/uv.toml") for folder in group] for group in groups]
+    return [file for group in candidates for file in list(filter(os.path.isfile, group))[:1]]
+
+
+def _is_set(env: Mapping[str, str], name: str) -> bool:
+    return env.get(name, "").lower() in ("1", "true", "t", "yes", "y", "on")
 
 
 def _pip_settings(env: Mapping[str, str]) -> dict[str, str]:

@@ -14,7 +14,6 @@ a filtered copy of the files.
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import tempfile
@@ -25,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+import tomli_w
 import trio
 
 from grid.worker.processes import indexes, tools
@@ -85,41 +85,14 @@ async def for_installs(cache_dir: Path) -> AsyncIterator[Settings]:
         yield Settings(env | dict(found.variables), found, folder)
 
 
-def files(env: Mapping[str, str]) -> list[Path]:
-    """Return the machine's files that uv reads under `env`. The first has precedence."""
-    if env.get("UV_CONFIG_FILE"):
-        return [Path(env["UV_CONFIG_FILE"]).absolute()]
-    if _is_set(env, "UV_NO_CONFIG"):
-        return []
-    user = env.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
-    shared = [*(env.get("XDG_CONFIG_DIRS") or "/etc/xdg").split(os.pathsep), "/etc"]
-    groups = [[user], [] if _is_set(env, "UV_NO_SYSTEM_CONFIG") else shared]
-    candidates = [[Path(folder, "uv/uv.toml") for folder in group] for group in groups]
-    return [file for group in candidates for file in list(filter(os.path.isfile, group))[:1]]
-
-
-def _is_set(env: Mapping[str, str], name: str) -> bool:
-    return env.get(name, "").lower() in ("1", "true", "t", "yes", "y", "on")
-
-
 def _write_filtered(target: Path, env: Mapping[str, str]) -> None:
     """Combine the machine's files into `target`, with only the settings of the first kind."""
     settings: dict[str, Any] = {}
-    for file in files(env):
+    for file in indexes.uv_files(env):
         table = tomllib.loads(file.read_text(encoding="utf-8"))
         settings = _combined(settings, _filtered(table, file.parent))
-    # Several files may each have a default index, or an index of one name, but one file may not.
-    distinct: list[dict[str, Any]] = []
-    for index in settings.get("index", ()):
-        if not any(
-            index.get(key) and index[key] == earlier.get(key)
-            for earlier in distinct
-            for key in ("name", "default")
-        ):
-            distinct.append(index)
-    settings["index"] = distinct
-    text = "".join(f"{key} = {_toml(value)}\n" for key, value in settings.items())
-    target.write_text(text, encoding="utf-8")
+    settings["index"] = indexes.without_repeats(settings.get("index", []))
+    target.write_text(tomli_w.dumps(settings), encoding="utf-8")
 
 
 def _filtered(value: Any, base: Path, key: str = "pip") -> Any:
@@ -138,11 +111,3 @@ def _combined(first: Any, second: Any) -> Any:
     if isinstance(first, dict) and isinstance(second, dict):
         return second | {key: _combined(value, second.get(key)) for key, value in first.items()}
     return first + second if isinstance(first, list) and isinstance(second, list) else first
-
-
-def _toml(value: object) -> str:
-    if isinstance(value, dict):
-        return "{" + ", ".join(f"{_toml(k)} = {_toml(v)}" for k, v in value.items()) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(map(_toml, value)) + "]"
-    return json.dumps(value, ensure_ascii=False, default=str)
