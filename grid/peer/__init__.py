@@ -9,6 +9,7 @@ also answers the user's commands. Start reading at `peer.py`, which does the bui
 - `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
   runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
 - `takeover/` finds another machine that can continue a job.
+- `wheels/` gets packages from other members for a machine without an index, and supplies them.
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `usage/` counts the work that this machine does for each owner.

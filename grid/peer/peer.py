@@ -91,6 +91,7 @@ from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.peer.usage.accounts import Accounts
+from grid.peer.wheels.exchange import WheelExchange
 from grid.platform import resources
 from grid.protocol import limits, messages
 from grid.protocol.gossip.job_board import JobBoard
@@ -422,6 +423,8 @@ class Peer:
         # Build the parts that lead jobs, store their logs and answer questions about them.
         manners = Manners(home, self._profile, machine, mesh, outgoing, overseer)
         readiness = Readiness(services, jobs, overseer, lambda: self._profile.leaving)
+        wheels = WheelExchange(services, jobs, access, mesh, rng)
+        services.members = wheels.members
         candidates = Candidates(jobs, mesh, may_run, lambda: submissions.connect_widely())
         led = LedJobs(
             self.identity,
@@ -558,6 +561,7 @@ class Peer:
             messages.Ask: answers.reply,
             messages.Describe: self.inventory.answer,
             messages.Prepare: readiness.answer,
+            messages.WheelsWanted: wheels.answer,
             **members.requests,
             **self._accounts.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),

@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
     from grid.worker.processes.environment import Environment
     from grid.worker.processes.fork_server import ForkServer
+    from grid.worker.processes.members import Members
     from grid.worker.processes.pool import JobProcesses
 
 
@@ -105,6 +106,8 @@ class Services:
     """A function that returns the reason why this peer refuses a job, or None if it accepts it."""
     trusts: Callable[[JobSpec], bool] = lambda spec: False
     """A function that returns True if a job may read this peer's secrets."""
+    members: Callable[[JobId, JobSpec], Members | None] = lambda job, spec: None
+    """A function that returns the source of a job's packages for when the index fails, if any."""
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
@@ -235,7 +238,9 @@ async def open_workspace(
     loans: Loans | None = None
     try:
         environment = (
-            caller.environment if caller is not None else await _environment(spec, services, data)
+            caller.environment
+            if caller is not None
+            else await _environment(spec, services, data, folder)
         )
         loans = data.loans = (
             None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
@@ -394,25 +399,38 @@ async def _choose_sandbox(
     return sandbox_spec if spare is None else spare.sandbox_spec, spare
 
 
-async def _environment(spec: JobSpec, services: Services, data: JobData) -> Environment:
+async def _environment(
+    spec: JobSpec, services: Services, data: JobData, folder: Path
+) -> Environment:
     """Return the job's Python environment, installing its packages first if necessary."""
     from grid.worker.processes import environment
     from grid.worker.processes.installer import Installer
+    from grid.worker.processes.members import OWN_PACKAGE
     from grid.worker.processes.wheels import Wheel
 
     if spec.lock is None and spec.python == environment.python_minor():
         return environment.Environment.bare()
     lock = (await data.read(spec.lock)).decode() if spec.lock is not None else ""
     builds = services.allows_network or services.trusts(spec)
-    installer = Installer(services.sandbox, services.limits, builds)
+    members = services.members(data.job, spec)
+    installer = Installer(services.sandbox, services.limits, builds, members)
     wheels = [
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]
     services.installing[data.job] = spec.name
     try:
-        return await environment.ensure(
+        found = await environment.ensure(
             lock, spec.python, services.environments, services.nursery, installer, wheels
         )
+        is_complete = spec.python == environment.python_minor() or (
+            await trio.Path(found.sites[0], OWN_PACKAGE).exists()
+        )
+        if is_complete or members is None:
+            return found
+        # A copy from another member must stay out of the environment, which other jobs share.
+        site = folder / "site-packages"
+        await members.unpack_own_package(os.readlink(found.python), site)
+        return replace(found, sites=(*found.sites, str(site)))
     finally:
         services.installing.pop(data.job, None)
 

@@ -26,7 +26,6 @@ import sys
 import sysconfig
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeAlias
 
@@ -46,11 +45,6 @@ if TYPE_CHECKING:
 ENVIRONMENTS_MAX: Final = 16
 """The number of environments that a cache folder keeps. The least recently used are evicted first,
 and uv's own cache makes rebuilding them cheap.
-"""
-OWN_PACKAGES: Final = ("cloudpickle", "msgspec")
-"""The packages that this project itself needs in a job's processes. A job may use another Python
-version than the daemon, and the daemon's copies would not load under that version. For such a job,
-these packages are installed in the job's environment.
 """
 BUILD_S_MAX: Final = 900.0
 """The time limit for a build. It allows for large wheels over a slow connection."""
@@ -230,7 +224,13 @@ async def ensure(
 
     cache_dir = _folder(cache_dir)
     offered = [Wheel.local(each) if isinstance(each, Path) else each for each in wheels]
-    packages = partial((installer or Installer()).install, lock_text, offered)
+    chosen = installer or Installer()
+
+    async def packages(venv: Path) -> None:
+        if python != python_minor():
+            await chosen.install_own_package(venv)
+        await chosen.install(lock_text, offered, venv)
+
     # A lock has the hashes of all platforms' wheels. One job could send another platform's wheel
     # under a false name, and must not spoil the environment for other jobs with that lock.
     contents = "".join([lock_text, *(f"\n{each.name} {each.content_id}" for each in offered)])
@@ -334,16 +334,6 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
             await run_uv(
                 work, "venv", "--relocatable", "--no-project", "--python", interpreter, str(venv)
             )
-            install = ("pip", "install", "--no-deps", "--python", str(venv / "bin" / "python"))
-            # Install `OWN_PACKAGES` first. This step runs outside the sandbox, and uv starts the
-            # environment's Python. If the job's packages were already installed, that Python could
-            # run their untrusted code.
-            if python != python_minor():
-                # This import is late because it would add 10 ms to every start of the daemon.
-                from importlib import metadata
-
-                own = [f"{name}=={metadata.version(name)}" for name in OWN_PACKAGES]
-                await run_uv(work, *install, "--link-mode", "copy", *own)
             await packages(venv)
         if scope.cancelled_caught:
             raise EnvironmentFailed(

@@ -11,6 +11,7 @@ sandbox, the steps are the same, but nothing confines them.
 - Whenever uv starts, it may run the environment's Python, and with it the code of packages that are
   already installed. All later steps therefore run in a job's sandbox, which has no credentials.
 - Wheels that travel with the job (see `wheels.py`) are installed without network access.
+- If the index fails, wheels from other members are installed like those (see `members.py`).
 - Building a package runs its code. Packages without a wheel, and those given by URL, are therefore
   installed in a sandbox that has network access and a separate cache. Such builds happen only if
   the machine's owner allows them.
@@ -27,6 +28,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from importlib import metadata
 from pathlib import Path
 from typing import Final
 
@@ -35,6 +37,7 @@ import trio
 from grid.platform import loader
 from grid.storage import trees
 from grid.worker.processes import indexes, tools, uv_settings
+from grid.worker.processes.members import OWN_PACKAGE, IndexFailed, Members
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 from grid.worker.processes.watch import Limits
 from grid.worker.processes.wheels import Pin, Plan, Target, Wheel, requirements
@@ -66,6 +69,25 @@ class Installer:
     sandbox: Sandbox | None = None
     limits: Limits = Limits("this machine")  # noqa: RUF009 - it is immutable
     builds: bool = True
+    members: Members | None = None
+
+    async def install_own_package(self, venv: Path) -> None:
+        """Install `OWN_PACKAGE` from this machine's index into `venv`, which must be empty.
+
+        This step runs outside the sandbox, and uv starts the environment's Python, which could run
+        the code of packages that are already installed. If the index fails and there are `members`,
+        the package is left out, and each job gets it from them. Raises what `install` raises.
+        """
+        command = [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python")]
+        command += ["--no-deps", "--no-compile-bytecode", "--link-mode", "copy"]
+        command.append(f"{OWN_PACKAGE}=={metadata.version(OWN_PACKAGE)}")
+
+        async def install(defaults: Mapping[str, str]) -> None:
+            async with uv_settings.for_installs(venv.parent.parent) as settings:
+                with IndexFailed.recognized():
+                    await tools.run(command, venv.parent, {**defaults, **settings.variables})
+
+        await (install({}) if self.members is None else self.members.try_index(install))
 
     async def install(self, lock_text: str, wheels: Sequence[Wheel], venv: Path) -> None:
         """Install the lock's packages into `venv`, whose parent folder is used for temporary files.
@@ -82,10 +104,10 @@ class Installer:
             plan = await trio.to_thread.run_sync(Plan.of, pins, wheels, target)
         sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
         try:
-            await self._from_index(plan.from_index, venv, python)
+            borrowed = await self._from_index_or_members(plan.from_index, venv, python)
         except EnvironmentFailed as error:
             raise plan.explain(error) from None
-        await self._from_wheels(plan.from_wheels, venv, python)
+        await self._from_wheels(plan.from_wheels, borrowed, venv, python)
         # Compile now, because the environment will be read-only and can't cache bytecode later.
         # Errors are ignored, since packages contain files that are not meant to be compiled.
         with suppress(EnvironmentFailed):
@@ -96,23 +118,53 @@ class Installer:
                 "or left links or special files"
             )
 
-    async def _from_wheels(self, wheels: Mapping[Pin, Wheel], venv: Path, python: str) -> None:
-        """Fetch the wheels, and install each if it has one of its requirement's hashes."""
-        if not wheels:
+    async def _from_wheels(
+        self, wheels: Mapping[Pin, Wheel], borrowed: list[Pin], venv: Path, python: str
+    ) -> None:
+        """Fetch the wheels, and install each if it has one of its requirement's hashes.
+
+        The wheels of the requirements in `borrowed` have been fetched already.
+        """
+        if not wheels and not borrowed:
             return
         folder = venv.with_name("wheels")
         folder.mkdir(exist_ok=True)
         for wheel in wheels.values():
             await wheel.save(folder / wheel.name)
         options = ["--no-config", "--no-cache", "--offline", "--no-index", "--no-build"]
-        command = [*self._command(wheels, venv), *options, "--find-links", str(folder)]
-        await self._in_sandbox(command, venv, python)
+        command = self._command([*wheels, *borrowed], venv)
+        await self._in_sandbox([*command, *options, "--find-links", str(folder)], venv, python)
 
-    async def _from_index(self, pins: list[Pin], venv: Path, python: str) -> None:
-        """Install packages from this machine's index, and build those that have no wheel there."""
+    async def _from_index_or_members(self, pins: list[Pin], venv: Path, python: str) -> list[Pin]:
+        """Install packages from the index. Return those whose wheels members have sent instead."""
         if not pins:
-            return
-        async with uv_settings.for_installs(venv.parent.parent) as settings:
+            return []
+        if self.members is None:
+            await self._from_index(pins, venv, python, {})
+            return []
+        empty = await trio.to_thread.run_sync(_listing, venv)
+
+        async def from_index(some: list[Pin], defaults: Mapping[str, str]) -> None:
+            try:
+                with IndexFailed.recognized():
+                    await self._from_index(some, venv, python, defaults)
+            except IndexFailed as error:
+                # As in `_without_builds`, uv may run again only if the environment is untouched.
+                if await trio.to_thread.run_sync(_listing, venv) != empty:
+                    raise EnvironmentFailed(str(error)) from None
+                raise
+
+        return await self.members.obtain(pins, from_index, python, venv.with_name("wheels"))
+
+    async def _from_index(
+        self, pins: list[Pin], venv: Path, python: str, defaults: Mapping[str, str]
+    ) -> None:
+        """Install packages from this machine's index, and build those that have no wheel there.
+
+        `defaults` are variables for uv that apply unless the machine's owner has set them.
+        """
+        async with uv_settings.for_installs(venv.parent.parent) as found:
+            settings = replace(found, variables={**defaults, **found.variables})
             if self.sandbox is None:
                 await tools.run(self._command(pins, venv), venv.parent, settings.variables)
                 return

@@ -1,0 +1,358 @@
+"""Gets a job's packages from other members when this machine's index fails.
+
+The index is tried first, but without uv's usual retries. If it can't be reached or lacks a package,
+members are asked one after the other, so that only one of them downloads each wheel. The index then
+gets a second chance for whatever is still missing. Once the index has been unreachable, later jobs
+skip the first attempt, and so lose no time on it.
+
+Members are not trusted. A wheel is accepted only if the job's lock has its hash. The lock has the
+hashes of all platforms' wheels, however, and a wheel's name is not hashed. The platform that is
+recorded inside the wheel is therefore checked too. `own_package.py` describes the one package that
+has no hash.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import re
+import shutil
+import zipfile
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.wheels import own_package
+from grid.peer.wheels.index import IMPATIENT
+from grid.peer.wheels.shelf import WHEEL_BYTES_MAX, Ranks, Record, Wanted, rank, ranks_of, sha256_of
+from grid.protocol import features, limits
+from grid.protocol.codec import CodecError
+from grid.protocol.job import WHEELS_MAX, JobId, JobSpec, WheelRef, first_leader
+from grid.protocol.messages import Wheels, WheelsWanted, decode, encode
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId, StoreFull
+from grid.transport.errors import RemoteError, TransportError
+from grid.worker.processes.members import FromIndex, IndexFailed
+from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
+from grid.worker.processes.wheels import Pin, Target
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.wheels.supplier import Supplier
+    from grid.transport.mesh import Mesh
+    from grid.worker.workspace import Services
+
+MEMBERS_MAX: Final = 16
+"""The number of members that are asked in one attempt. At most half of them are chosen because they
+store the job's log. The others are random neighbours, so later attempts reach further members.
+"""
+MEMBER_S_MAX: Final = 600.0
+"""The time that one member gets to supply its wheels. It leaves a third of an installation's time
+for other members.
+"""
+ANSWER_S_MAX: Final = 30.0
+"""The time limit for one answer. The member may first have to fetch the job's lock."""
+ASK_S_MIN: Final = 0.2
+"""The shortest interval between two requests to one member."""
+FETCHES_MAX: Final = 4
+"""The number of wheels that are fetched and checked at once."""
+DESCRIPTION_BYTES_MAX: Final = 4 << 10
+"""The part of a wheel's file WHEEL that is searched for tags. The file has a few lines."""
+REASONS: Final = {
+    "unreachable": "its index can't be reached",
+    "absent": "its index has no wheel of it that fits this machine and the job's lock",
+    "denied": "its index refuses its credentials",
+    "large": f"the wheel is larger than {WHEEL_BYTES_MAX >> 30} GiB",
+    "untrusted": "it doesn't run this submitter's jobs",
+    "ended": "the job has ended",
+    "busy": "it has too many downloads",
+}
+"""The phrase for each code of `Wheels.lacking`."""
+OTHER_REASON: Final = "its download has failed, as its peer.log says"
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Search:
+    """The state of one search for wheels."""
+
+    missing: dict[str, Wanted]
+    """The packages that have not arrived yet, by key."""
+    tags: tuple[str, ...]
+    ranks: Ranks
+    use: Callable[[Path, str], object]
+    """A blocking function that takes the path and the name of a wheel that has been checked."""
+    reasons: dict[str, dict[PeerId, str]] = field(default_factory=dict)
+    """The reason why each member has not supplied a package, by the package's key."""
+
+    def note(self, key: str, member: PeerId, reason: str) -> None:
+        """Record a reason, unless the member already has one for this package."""
+        self.reasons.setdefault(key, {}).setdefault(member, reason)
+
+
+@dataclass
+class Borrower:
+    """The peer's implementation of `grid.worker.processes.members.Members`, for one job."""
+
+    job: JobId
+    spec: JobSpec
+    services: Services
+    jobs: JobRegistry
+    mesh: Mesh
+    supplier: Supplier
+    rng: random.Random
+
+    async def try_index(self, install: Callable[[Mapping[str, str]], Awaitable[object]]) -> bool:
+        """See `Members.try_index`."""
+        if not self.supplier.index.is_suspect:
+            with suppress(IndexFailed), self.supplier.index.watched():
+                await install(IMPATIENT)
+                return True
+        return False
+
+    async def obtain(
+        self, pins: list[Pin], from_index: FromIndex, python: str, folder: Path
+    ) -> list[Pin]:
+        """See `Members.obtain`."""
+        index = self.supplier.index
+        was_suspect = index.is_suspect
+        if await self.try_index(partial(from_index, pins)):
+            return []
+        target = await Target.of(python, folder.parent)
+        pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
+        wanted = {pin: Wanted.of(pin) for pin in pins if pin.version}
+        await trio.Path(folder).mkdir(exist_ok=True)
+        search = await self._search(
+            list(wanted.values()),
+            target,
+            lambda path, name: shutil.copyfile(path, folder / name),
+            # If the index lacks one package, it can still supply the others.
+            self._members() if index.is_suspect else [self.services.me, *self._members()],
+        )
+        found = [pin for pin, each in wanted.items() if each.key not in search.missing]
+        if rest := [pin for pin in pins if pin not in found]:
+            try:
+                with index.watched():
+                    # The index may have failed by chance, so it gets uv's usual retries once.
+                    await from_index(rest, IMPATIENT if was_suspect else {})
+            except IndexFailed as error:
+                if not search.missing:
+                    raise
+                detail = str(error).removeprefix(CANT_BUILD)
+                raise EnvironmentFailed(
+                    f"{self._explain(search, detail)}\nThe index was tried: {detail}"
+                ) from None
+        return found
+
+    async def unpack_own_package(self, python: str, site: Path) -> None:
+        """See `Members.unpack_own_package`."""
+        me, submitter = self.services.me, first_leader(self.spec)
+        if self.services.sandbox is None:
+            wanted, members = own_package.wanted(me), []
+        else:
+            wanted = own_package.wanted(me, submitter, self.job)
+            members = self._members(self._may_vouch)
+        search = await self._search(
+            [wanted],
+            await Target.of(python, site.parent),
+            lambda path, name: own_package.unpack(path, site),
+            [*members, me] if self.supplier.index.is_suspect else [me, *members],
+        )
+        if search.missing:
+            rule = (
+                "Only the job's leader and its owner's machines may supply it"
+                if self.services.sandbox is not None
+                else "A machine without a sandbox doesn't take it from other members"
+            )
+            raise EnvironmentFailed(
+                f"{self._explain(search)} peergrid needs this package under the job's Python "
+                f"{self.spec.python}. {rule}. A peer that runs on Python {self.spec.python} "
+                "needs no copy."
+            )
+
+    # ---- members ----
+
+    def _members(self, may_supply: Callable[[PeerId], bool] = lambda peer: True) -> list[PeerId]:
+        """Return the members to ask, in order. The submitter has most likely reached an index."""
+        entry, connected = self.jobs.board.get(self.job), sorted(self.mesh.connected())
+        holders = entry.holders if entry is not None else self.spec.replicas
+        self.rng.shuffle(connected)
+        likely = (self.supplier.last_good, first_leader(self.spec), *holders[: MEMBERS_MAX // 2])
+        members = [
+            PeerId(peer)
+            for peer in dict.fromkeys((*likely, *connected))
+            if peer is not None and peer != self.services.me and may_supply(PeerId(peer))
+        ]
+        # A member that is not connected may be switched off, and finding that out takes seconds.
+        return sorted(members[:MEMBERS_MAX], key=lambda peer: peer not in connected)
+
+    def _may_vouch(self, peer: PeerId) -> bool:
+        """Return whether a member may supply code for this job that no lock vouches for."""
+        entry, hello = self.jobs.board.get(self.job), self.mesh.hello(peer)
+        return (
+            peer == first_leader(self.spec)
+            or (entry is not None and peer == entry.leader)
+            or (hello is not None and hello.chain[-1].owner == self.spec.owner)
+        )
+
+    async def _search(
+        self,
+        packages: list[Wanted],
+        target: Target,
+        use: Callable[[Path, str], object],
+        members: list[PeerId],
+    ) -> _Search:
+        """Look for each package on the shelf and then on `members`, and `use` what is found."""
+        tags = tuple(target.tags)
+        search = _Search({each.key: each for each in packages}, tags, ranks_of(tags), use)
+        for wanted in packages:
+            if wheel := self.supplier.shelf.find(wanted, search.ranks):
+                await self._take(search, wanted, wheel, self.services.me)
+        for member in members:
+            if not search.missing:
+                break
+            reason = f"it took longer than {MEMBER_S_MAX:.0f} s"
+            with trio.move_on_after(MEMBER_S_MAX):
+                async with trio.open_nursery() as nursery:
+                    problem = await self._ask_until_answered(search, member, nursery)
+                reason = problem
+            for key in search.missing:
+                search.note(key, member, reason)
+        return search
+
+    async def _ask_until_answered(
+        self, search: _Search, member: PeerId, nursery: trio.Nursery
+    ) -> str:
+        """Ask one member for the missing wheels, and fetch them in `nursery` as they are offered.
+
+        Return the reason that applies to the packages for which the member gives no answer.
+        """
+        unanswered, limiter = dict(search.missing), trio.CapacityLimiter(FETCHES_MAX)
+
+        async def take(wanted: Wanted, wheel: WheelRef) -> None:
+            async with limiter:
+                await self._take(search, wanted, wheel, member)
+
+        while unanswered:
+            next_s = trio.current_time() + ASK_S_MIN
+            answer = await self._ask(member, list(unanswered.values())[:WHEELS_MAX], search.tags)
+            if isinstance(answer, str):
+                return answer
+            for key, wheel in answer.offers:
+                if wanted := unanswered.pop(key, None):
+                    nursery.start_soon(take, wanted, wheel)
+            for key, code in answer.lacking:
+                if unanswered.pop(key, None):
+                    search.note(key, member, REASONS.get(code, OTHER_REASON))
+            await trio.sleep_until(next_s if unanswered else 0)
+        return OTHER_REASON
+
+    async def _ask(
+        self, member: PeerId, packages: list[Wanted], tags: tuple[str, ...]
+    ) -> Wheels | str:
+        """Return a member's answer, or the reason why there is none."""
+        if member == self.services.me:
+            return await self.supplier.supply(packages, self.spec.python, tags)
+        request = encode(WheelsWanted(self.job, tuple(each.key for each in packages), tags))
+        try:
+            with trio.fail_after(limits.STEAL_TIMEOUT_S):
+                await self.mesh.connect(member)
+            hello = self.mesh.hello(member)
+            if hello is None or features.SUPPLY not in hello.features:
+                return "its release of peergrid can't supply wheels"
+            answer = decode(await self.mesh.request(member, request, ANSWER_S_MAX))
+        except RemoteError:
+            return "it has refused the request"
+        except (TransportError, CodecError, trio.TooSlowError):
+            answer = None
+        return answer if isinstance(answer, Wheels) else "it doesn't answer"
+
+    # ---- wheels ----
+
+    async def _take(self, search: _Search, wanted: Wanted, wheel: WheelRef, member: PeerId) -> None:
+        """Fetch, check and use a wheel that a member has offered, or note why that has failed."""
+        store, fetcher, blob = self.services.store, self.services.fetcher, BlobId(wheel.blob.id)
+        assert fetcher is not None, "a peer with a mesh has a fetcher"
+        size_max = own_package.UNPACKED_BYTES_MAX if wanted.vouchers else WHEEL_BYTES_MAX
+        is_mine, was_here = member == self.services.me, store.has(blob)
+        if wanted.rank(wheel.name, search.ranks) is None or wheel.blob.size > size_max:
+            search.note(wanted.key, member, "it has offered a file that doesn't fit")
+            return
+        with self._pinned(blob):
+            try:
+                path = await fetcher.fetch(blob, wheel.blob.size, [] if is_mine else [member])
+            except (*BLOB_ERRORS, OSError) as error:
+                is_local = isinstance(error, StoreFull | OSError)
+                reason = f"this machine can't store it: {error}" if is_local else "it has gone"
+                search.note(wanted.key, member, reason)
+                return
+            try:
+                sha256 = await trio.to_thread.run_sync(_check, path, wanted, search.ranks)
+                await trio.to_thread.run_sync(search.use, path, wheel.name)
+            except OSError as error:
+                search.note(wanted.key, member, f"this machine can't store it: {error}")
+                return
+            # `zipfile` raises many kinds of errors for a malformed file.
+            except Exception as error:
+                log.warning("%s from %s is refused: %s", wheel.name, member.hex()[:8], error)
+                search.note(wanted.key, member, "it has offered a file that is not the job's wheel")
+                sha256 = ""
+        if not sha256:
+            if not was_here:
+                store.discard(blob)
+            return
+        del search.missing[wanted.key]
+        if not is_mine:
+            # The submitter's word also holds for its later jobs, and another's only for this one.
+            voucher = member if member == first_leader(self.spec) else self.job
+            self.supplier.shelf.add(Record(wheel, sha256, voucher if wanted.vouchers else b""))
+            self.supplier.last_good = member
+
+    @contextmanager
+    def _pinned(self, blob: BlobId) -> Iterator[None]:
+        owner = f"wheel-{id(trio.lowlevel.current_task())}"
+        self.services.store.pin(owner, blob)
+        try:
+            yield
+        finally:
+            self.services.store.unpin(owner)
+
+    def _explain(self, search: _Search, detail: str = "") -> str:
+        """Return the message for a failed search. `detail` is uv's error, which names a package."""
+        missing, words = list(search.missing.values()), re.findall(r"[\w-]+", detail)
+        wanted = next((each for each in missing if each.name in words), missing[0])
+        by_reason: dict[str, list[PeerId]] = {}
+        for member, reason in search.reasons.get(wanted.key, {}).items():
+            if member != self.services.me:
+                by_reason.setdefault(reason, []).append(member)
+        asked = "; ".join(f"{self.jobs.names(who)}: {why}" for why, who in by_reason.items())
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        own = "can't be reached" if self.supplier.index.is_suspect else "doesn't have it"
+        return (
+            f"{CANT_BUILD}{wanted.name} {wanted.version}{more} can't be obtained: this machine's "
+            f"index {own}, and no other member has supplied a wheel"
+            f"{f' ({asked})' if asked else ''}. Keep a member online whose index has such a wheel, "
+            "or start this machine's peer with UV_DEFAULT_INDEX set to an index that has it."
+        )
+
+
+def _check(path: Path, wanted: Wanted, ranks: Ranks) -> str:
+    """Return a wheel's SHA-256 hash. Raises ValueError if it is not the wanted one. This blocks."""
+    sha256 = sha256_of(path)
+    if not wanted.vouchers and sha256 not in wanted.hashes:
+        raise ValueError(f"its hash {sha256} is not in the job's lock")
+    with zipfile.ZipFile(path) as wheel:
+        names = [x for x in wheel.namelist() if re.fullmatch(r"[^/]+\.dist-info/WHEEL", x)]
+        if len(names) != 1 or wheel.getinfo(names[0]).compress_type > zipfile.ZIP_DEFLATED:
+            raise ValueError(f"it is not a wheel: its descriptions are {names[:3]}")
+        with wheel.open(names[0]) as file:
+            description = file.read(DESCRIPTION_BYTES_MAX).decode(errors="replace")
+    tags = re.findall(r"(?m)^Tag: *(\S{1,255})", description)
+    if all(rank(tag, ranks) is None for tag in tags):
+        raise ValueError(f"it is made for {', '.join(tags)}")
+    return sha256

@@ -1,0 +1,144 @@
+"""Remembers which blobs in this peer's store are wheels.
+
+A lock names a wheel by its SHA-256 hash, but the store names a blob by its BLAKE3 hash. The shelf
+maps one to the other, so that later jobs and other members reuse a wheel. It pins nothing: if the
+store evicts a wheel, that wheel is simply fetched again. The list survives a restart, and a damaged
+list counts as empty.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name, canonicalize_version
+
+from grid.protocol import codec
+from grid.protocol.job import WHEEL_NAME, WheelRef
+from grid.storage.blobs.blob import BlobId
+from grid.storage.blobs.store import BlobStore
+from grid.worker.processes.wheels import Pin
+
+RECORDS_MAX: Final = 4_096
+"""The number of wheels that are remembered, the oldest being dropped first. It allows for about ten
+large projects.
+"""
+WHEEL_BYTES_MAX: Final = 4 << 30
+"""The size of the largest wheel that is exchanged. PyTorch with CUDA has about 2.5 GiB."""
+
+Ranks: TypeAlias = Mapping[str, int]
+"""The tags of the wheels that a machine can load, each with its rank. The best has rank 0."""
+
+
+def ranks_of(tags: Iterable[str]) -> Ranks:
+    """Return the ranks of tags that are listed with the best first."""
+    return {tag: rank for rank, tag in enumerate(tags)}
+
+
+def rank(tag: str, ranks: Ranks) -> int | None:
+    """Return the best rank of a wheel's tag, or None if the wheel doesn't fit.
+
+    A tag such as "py2.py3-none-any" stands for all combinations of its three parts.
+    """
+    parts = [part.split(".") for part in tag.split("-")[-3:]]
+    combinations = map("-".join, itertools.product(*parts))
+    return min((ranks[each] for each in combinations if each in ranks), default=None)
+
+
+def sha256_of(path: Path) -> str:
+    """Return the hash by which a lock would name a file. This blocks while it reads."""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+class Record(codec.Struct, frozen=True):
+    """A wheel in the store."""
+
+    wheel: WheelRef
+    sha256: str
+    voucher: bytes = b""
+    """The id of the peer or job on whose word the wheel may be used without a lock, or b"". For a
+    wheel from this machine's own index, it is this peer's id.
+    """
+
+
+@dataclass(frozen=True)
+class Wanted:
+    """A package, and the conditions under which a wheel counts as that package."""
+
+    name: str
+    version: str
+    hashes: frozenset[str] = frozenset()
+    """The SHA-256 hashes in the job's lock."""
+    vouchers: tuple[bytes, ...] = ()
+    """The accepted values of `Record.voucher`, for a package that no lock lists."""
+    versions: str = ""
+    """A specifier of the versions that may take the place of `version`, or ""."""
+
+    @classmethod
+    def of(cls, pin: Pin) -> Wanted:
+        """Return the package that a line of a lock asks for."""
+        words = (word.lower().partition("--hash=sha256:") for word in pin.line.split())
+        return cls(pin.name, pin.version, frozenset(digest for _, _, digest in words if digest))
+
+    @property
+    def key(self) -> str:
+        """The package's name in messages between peers."""
+        return self.name if self.vouchers else f"{self.name}=={self.version}"
+
+    def rank(self, file_name: str, ranks: Ranks) -> int | None:
+        """Return the rank of a file, or None unless it is named as a fitting wheel of ours."""
+        if not WHEEL_NAME.fullmatch(file_name):
+            return None
+        name, version, *_ = file_name.split("-")
+        if canonicalize_name(name) != self.name:
+            return None
+        with suppress(ValueError):
+            # As in a requirement, "2.1" also stands for a local version such as "2.1+cpu".
+            exact = canonicalize_version(self.version)
+            if SpecifierSet(self.versions or f"=={exact}").contains(version, prereleases=True):
+                return rank(file_name.removesuffix(".whl"), ranks)
+        return None
+
+    def accepts(self, record: Record) -> bool:
+        """Return whether the lock or an accepted voucher stands for a wheel's content."""
+        return record.sha256 in self.hashes or record.voucher in self.vouchers
+
+
+class Shelf:
+    """The list of this peer's wheels, which is stored in the file `path`."""
+
+    def __init__(self, path: Path, store: BlobStore) -> None:
+        self._path = path
+        self._store = store
+        self._records: list[Record] = []
+        with suppress(OSError, codec.CodecError):
+            self._records = codec.decode(path.read_bytes(), list[Record])
+
+    def find(self, wanted: Wanted, ranks: Ranks) -> WheelRef | None:
+        """Return the stored wheel of a package that fits best, or None."""
+        found = [
+            (place, record.wheel)
+            for record in reversed(self._records)
+            if wanted.accepts(record)
+            and self._store.has(BlobId(record.wheel.blob.id))
+            and (place := wanted.rank(record.wheel.name, ranks)) is not None
+        ]
+        return min(found, key=lambda each: each[0])[1] if found else None
+
+    def add(self, record: Record) -> None:
+        """Remember a wheel whose hash has been computed on this machine."""
+        self._records = [*(each for each in self._records if each != record), record][-RECORDS_MAX:]
+        # If the list can't be written, the wheel is only fetched again after a restart.
+        with suppress(OSError):
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            temporary = self._path.with_suffix(".new")
+            temporary.write_bytes(codec.encode(self._records))
+            os.replace(temporary, self._path)
