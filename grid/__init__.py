@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from grid.api.files import files as files
     from grid.api.refs import Ref as Ref
     from grid.api.scratch import scratch as scratch
+    from grid.api.setup import setup as setup
     from grid.api.storing import discard as discard
     from grid.api.storing import store as store
     from grid.data.dask import dask as dask
@@ -87,6 +88,7 @@ _HOMES = {
     "File": "files",
     "files": "files",
     "scratch": "scratch",
+    "setup": "setup",
     "store": "storing",
     "discard": "storing",
     "Ref": "refs",
@@ -123,6 +125,7 @@ __all__ = [
     "put",
     "resume",
     "scratch",
+    "setup",
     "slots",
     "sql",
     "store",

@@ -10,6 +10,7 @@ The modules behind the public names:
 - `files.py`, `storing.py` and `scratch.py` handle input, stored and temporary files.
 - `refs.py` has `Ref`, and `ref_cache.py` caches the object that each `Ref` stands for.
 - `checkpoints.py` has `resume` and `checkpoint`, and `connect.py` has `connect`.
+- `setup.py` has `setup`.
 - `context.py` has `context` and `output`, and `errors.py` has the exceptions.
 
 Internal parts:

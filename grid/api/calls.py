@@ -24,7 +24,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from grid.api.analysis.captures import Captures
 from grid.api.errors import warn
-from grid.api.pickling import serialize
+from grid.api.pickling import serialize, unsendable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.refs import Ref
 from grid.api.session import process_state
@@ -114,7 +114,11 @@ def put(obj: T) -> Ref[T]:
     it can't be stored.
     """
     writer = serialize.SegmentWriter(segment_format.STORED)
-    writer.add(obj)
+    try:
+        writer.add(obj)
+    except Exception as error:
+        unsendable.note_argument(error, {"obj": obj})
+        raise
     parts, size = writer.finish()
     return Ref(current().requests.put(parts, size), size)
 

@@ -59,6 +59,7 @@ from grid.api.session import task_output
 from grid.api.session.current import current
 from grid.api.session.seeds import GENERATORS
 from grid.api.session.session import Session
+from grid.api.session.setups import SETUPS
 from grid.api.stages.submit_stage import SubmitStage
 from grid.ipc import segment_format, wire
 
@@ -149,6 +150,7 @@ class Loop:
         self._first = session.loop is None
         self._caller: tuple[CodeType, int] | None = None
         self._files: SavedFiles | None = None
+        self._setups = SETUPS.keys()
         session.loop = self
         if session.in_process is not None:
             return
@@ -270,6 +272,8 @@ class Loop:
                     f"the loop changes `{name}`, which doesn't come from grid.resume; "
                     "make it a part of the state"
                 )
+        if SETUPS.keys() != self._setups:
+            return "a resumed script would skip the loop's grid.setup; call it before grid.resume"
         for stage in list(self._session.stages.maps):
             # Flushing cancels a map whose iterator was closed.
             stage.flush()

@@ -59,15 +59,11 @@ def report_unread(failed: int, name: str, error: object) -> None:
     )
 
 
-def unpicklable(value: object, error: BaseException) -> str:
-    """Return the error message for a task's result, `value`, that can't be pickled."""
-    kind = type(value)
-    name = (
-        kind.__qualname__
-        if kind.__module__ in ("builtins", "__main__")
-        else f"{kind.__module__}.{kind.__qualname__}"
-    )
-    return f"the task's result, of type {name}, can't be sent: {error}"
+def type_name(kind: type) -> str:
+    """Return a class's name for a message, with its module unless the user needs none."""
+    if kind.__module__ in ("builtins", "__main__"):
+        return kind.__qualname__
+    return f"{kind.__module__}.{kind.__qualname__}"
 
 
 class RemoteTraceback(Exception):

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from grid.api.session.current import current
 
-GPUS = "gpus"
-"""The name of `grid.protocol.features.GPUS`. Users' processes don't import that package."""
+GPUS, SETUP = "gpus", "setup"
+"""The names of features in `grid.protocol.features`. Users' processes don't import that package."""
 
 
 def need(feature: str) -> None:

@@ -69,6 +69,9 @@ IMPORT_PATH: Final = "import-path"
 `python -m` does. See `grid.worker.child.import_path`.
 """
 
+SETUP: Final = "setup"
+"""The peer's workers call the functions that a script has passed to `grid.setup`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -84,6 +87,7 @@ ABILITIES: Final[dict[str, str]] = {
     COMPILED: "pass the settings of compiled code on to tasks",
     SUPPLY: "share packages with machines that have no index",
     IMPORT_PATH: "run a module with -m, or code that lies outside the script's folder",
+    SETUP: "run jobs that call `grid.setup`",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

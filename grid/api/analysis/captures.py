@@ -29,6 +29,7 @@ from cloudpickle import cloudpickle
 
 from grid.api.analysis import purity
 from grid.api.errors import warn
+from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
@@ -87,6 +88,8 @@ class Captures:
         """The attribute dictionary of each function and class, with its length. The length reveals
         attributes that are added later.
         """
+        self._set_up: list[tuple[Any, str, Any]] = []
+        """The globals that are not sent, because a set-up has assigned them in every process."""
         data: dict[int, tuple[str, Any]] = {}
         for part in pickler.by_value:
             for name, value in self._watch(part):
@@ -125,6 +128,9 @@ class Captures:
             for name in cloudpickle._extract_code_globals(part.__code__):
                 value = part.__globals__.get(name, _MISSING)
                 self._note(part.__globals__)[name] = value
+                if own_variables.is_own(module := part.__globals__.get("__name__"), name, value):
+                    self._set_up.append((module, name, value))
+                    continue
                 yield f"global {name!r}", value
                 if isinstance(value, types.ModuleType):
                     for attribute, large in MODULES.large_in(value).items():
@@ -172,6 +178,8 @@ class Captures:
         for cell, value in self._cells:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
+        if self._set_up and not all(own_variables.is_own(*each) for each in self._set_up):
+            return True
         return (self._is_callable_object or self._data != []) and self._data_changed(thing)
 
     def _data_changed(self, thing: Any) -> bool:

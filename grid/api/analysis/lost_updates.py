@@ -269,7 +269,8 @@ def _is_mutable(value: Any) -> bool:
     if type(value) is tuple:
         return any(map(_is_mutable, value))
     kind = type(value)
-    if isinstance(value, _CONSTANT) or getattr(value, "shape", None) == ():
+    # The class is asked first, because a proxy's `__getattr__` may raise anything.
+    if isinstance(value, _CONSTANT) or (hasattr(kind, "shape") and value.shape == ()):
         return False
     return kind.__module__.startswith("pandas.") or _is_compared_by_content(kind)
 

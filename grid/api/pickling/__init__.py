@@ -20,6 +20,7 @@ These files handle particular kinds of objects:
   `__main__` module from them.
 - `exceptions.py` pickles exceptions with their tracebacks.
 - `foreign.py` pickles the libraries, functions and types of ctypes.
+- `own_variables.py` leaves out the globals that `grid.setup` has assigned in every process.
 - `paths.py` keeps machine-specific paths and secrets out of pickles.
 - `reducers.py` covers objects of the standard library that pickle rejects.
 
@@ -28,7 +29,8 @@ These files answer questions about objects and pickles:
 - `compare.py` decides whether two different pickles hold the same arguments.
 - `fingerprint.py` detects that an object was changed in place.
 - `module_origin.py` distinguishes the user's own modules from installed modules.
-- `unsendable.py` explains to the user why a function can't be pickled.
+- `unsendable.py` names the object that can't be pickled, and `unloadable.py` the one that can't be
+  unpickled.
 
 Stored pickles refer to functions and classes of this package by module and name. Moving or renaming
 such a function or class would make the stored pickles unreadable.

@@ -230,10 +230,15 @@ def _import_name(name: str, value: Any) -> tuple[str, str] | None:
     """
     if isinstance(value, types.ModuleType):
         return (value.__name__, "") if value.__name__ in sys.modules else None
-    for module_name in (getattr(value, "__module__", None), type(value).__module__):
+    try:
+        home, own_name = getattr(value, "__module__", None), getattr(value, "__name__", None)
+    # A proxy's `__getattr__` may raise anything.
+    except Exception:
+        home = own_name = None
+    for module_name in (home, type(value).__module__):
         module = sys.modules.get(module_name) if isinstance(module_name, str) else None
         if module is not None and module_name != "__main__":
-            for attribute in (getattr(value, "__name__", None), name):
+            for attribute in (own_name, name):
                 if isinstance(attribute, str) and getattr(module, attribute, None) is value:
                     return module_name, attribute  # type: ignore[return-value]
     return None

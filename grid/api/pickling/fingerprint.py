@@ -33,7 +33,7 @@ def fingerprint(value: Any, stored: memoryview) -> int | None:
     into this memory can't have changed. Only the array's position and size enter the checksum, so
     its data is never read.
     """
-    for kind in (_PlainDataPickler, _ObjectPickler):
+    for kind in (_PlainDataPickler, ObjectPickler):
         checksum = _Checksum(stored)
         try:
             kind(checksum, 5, buffer_callback=checksum.add_buffer).dump(value)
@@ -80,7 +80,7 @@ class _PlainDataPickler(pickle.Pickler):
         raise pickle.PicklingError(f"{type(obj).__name__} is not plain data")
 
 
-class _ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
+class ObjectPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """A pickler that accepts any object.
 
     Classes and the globals of functions don't count as part of an object's state. A class is

@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
-from grid.api.pickling import main_module
+from grid.api.pickling import main_module, unloadable
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.unsendable import explain
 from grid.ipc.wire import Buffer
@@ -45,7 +45,12 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
 
 def load_function(data: Buffer) -> Callable[..., Any]:
     """Load a callable without applying its states. Import errors are propagated."""
-    function: Callable[..., Any] = pickle.loads(unwrap(data)[1])
+    pickled = unwrap(data)[1]
+    try:
+        function: Callable[..., Any] = pickle.loads(pickled)
+    except Exception as error:
+        unloadable.explain(error, "the task's function", pickled)
+        raise
     main_module.complete_if_needed()
     return function
 

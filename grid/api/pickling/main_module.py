@@ -120,6 +120,10 @@ def _load_script(
     return Script(attributes, names, _last_rest, code)
 
 
+_shared_classes: dict[str, type] = {}
+"""The classes that set-ups have used in this worker, by identifier. See `share_classes`."""
+
+
 class TaskMain(types.ModuleType):
     """The module that is a worker's `__main__` while the tasks of one function run."""
 
@@ -139,7 +143,7 @@ class TaskMain(types.ModuleType):
         self.script: Script = script
         self.named: dict[str, Any] = {}
         """The script's functions and other named objects that `define` has created, by name."""
-        self.classes: Any = weakref.WeakValueDictionary()
+        self.classes: Any = weakref.WeakValueDictionary(_shared_classes)
         """The table that maps identifiers to classes. cloudpickle uses it while this module is
         `__main__`.
         """
@@ -271,6 +275,29 @@ def enter(script: Script) -> None:
         sys.modules["__mp_main__"] = script.module
     cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = script.module.classes
     loaded_classes = script.module.loaded_classes
+
+
+def import_submodules() -> None:
+    """Import the submodules that the script's functions use, of packages that are loaded already.
+
+    A function's pickle imports only those that its own code names, and not those of a class or
+    function inside it. An import hook, for example, is often a class inside a set-up.
+    """
+    if (module := current()) is not None and module.script.rest:
+        for name in Rest(*pickle.loads(module.script.rest)).submodules:
+            if name.partition(".")[0] in sys.modules:
+                with contextlib.suppress(Exception):
+                    importlib.import_module(name)
+
+
+def share_classes() -> None:
+    """Make later functions use the current `__main__`'s copies of the script's classes.
+
+    A set-up (see `grid.setup`) may have registered these classes with a library, which would not
+    recognize another copy.
+    """
+    if (module := current()) is not None:
+        _shared_classes.update(module.classes)
 
 
 def name_of(thing: Any) -> str:

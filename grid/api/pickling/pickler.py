@@ -31,7 +31,15 @@ from typing import Any
 from cloudpickle import cloudpickle
 
 from grid.api.errors import warn
-from grid.api.pickling import classes, exceptions, foreign, main_module, paths, reducers
+from grid.api.pickling import (
+    classes,
+    exceptions,
+    foreign,
+    main_module,
+    own_variables,
+    paths,
+    reducers,
+)
 
 _NAMELESS = frozenset(
     {
@@ -311,7 +319,7 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if not is_main or self.part is not main_module.DEFINITIONS:
             values = func.__globals__
             used = {
-                name: values[name]
+                name: own_variables.to_send(values.get("__name__"), name, values[name])
                 for name in cloudpickle._extract_code_globals(func.__code__)
                 if name in values
             }

@@ -25,6 +25,8 @@ import types
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from grid.api.errors import UnpicklableResult
+from grid.api.pickling import unloadable
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import loading
 from grid.api.pickling.definitions import SCALARS
@@ -48,6 +50,7 @@ from grid.ipc.segment_format import (
     MAGIC,
     MANY,
     ONE,
+    STORED,
 )
 from grid.ipc.wire import Buffer, Read
 
@@ -61,6 +64,8 @@ these reports to run a task on a machine that already has the blob.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
+_RESULT = "the task's result", UnpicklableResult
+_ARGUMENT = "the task's input", TypeError
 
 
 class SegmentError(ValueError):
@@ -288,10 +293,13 @@ def _read_tables(
     return kind, flags, rows, out_of_band, start, classes_length
 
 
-def load_segment(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -> Segment:
+def load_segment(
+    data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None, is_result: bool = False
+) -> Segment:
     """Load the items from index `lo` up to, but not including, `hi`.
 
-    Raise SegmentError if the bytes are not a segment. Errors from unpickling propagate.
+    Raise SegmentError if the bytes are not a segment. Errors from unpickling propagate, as
+    `unloadable.explain` describes. `is_result` only affects their wording and type.
     """
     view = memoryview(data)
     kind, flags, rows, out_of_band, start, classes_length = _read_tables(view)
@@ -310,9 +318,8 @@ def load_segment(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -
                 items if lo == 0 and hi in (None, len(items)) else items[lo:hi],
                 bool(flags & HAS_REFS),
             )
-        return Segment(
-            kind, _load_chunks(view, start, rows, out_of_band, lo, hi), bool(flags & HAS_REFS)
-        )
+        items = _load_chunks(view, start, rows, out_of_band, lo, hi, is_result and kind != STORED)
+        return Segment(kind, items, bool(flags & HAS_REFS))
     finally:
         loading.classes = before
 
@@ -324,6 +331,7 @@ def _load_chunks(
     out_of_band: list[memoryview],
     lo: int,
     hi: int | None,
+    is_result: bool,
 ) -> list[Any]:
     """Unpickle the chunks that overlap the range from `lo` to `hi`, and return the items in that
     range.
@@ -338,11 +346,16 @@ def _load_chunks(
         after = index + (count or 1)
         if after > lo and (hi is None or index < hi):
             chunk = view[start : start + length]
-            value = (
-                loads(chunk, buffers=out_of_band[area : area + buffers])
-                if buffers
-                else loads(chunk)
-            )
+            try:
+                value = (
+                    loads(chunk, buffers=out_of_band[area : area + buffers])
+                    if buffers
+                    else loads(chunk)
+                )
+            except Exception as error:
+                what, kind = _RESULT if is_result else _ARGUMENT
+                unloadable.explain(error, what, chunk, out_of_band[area : area + buffers], kind)
+                raise
             if not count:
                 items.append(value)
             elif index < lo or (hi is not None and after > hi):
@@ -402,7 +415,7 @@ def dump_results(values: Iterable[Any]) -> list[Buffer]:
 
 def load_results(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -> Sequence[Any]:
     """Load the results from index `lo` up to, but not including, `hi`."""
-    return load_segment(data, lo, hi).items
+    return load_segment(data, lo, hi, is_result=True).items
 
 
 def has_files(data: Buffer) -> bool:

@@ -1,4 +1,4 @@
-"""Builds the error message for a function that can't be pickled and so can't be sent to workers.
+"""Builds the error message for a function, an argument or a result that can't be pickled.
 
 Pickle's own error names only the type of the offending object. This module finds the chain of
 references from the function to that object. The message can then say "it uses load, which uses the
@@ -10,20 +10,26 @@ pickling has already failed.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import re
 import threading
 import types
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from cloudpickle import cloudpickle
 
+from grid.api.errors import type_name
+from grid.api.pickling import own_variables
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.pickler import cloud_dumps
 
 DEPTH_MAX = 20
 """The maximum number of references that the search follows. If the offending object lies deeper,
 the message names an object that contains it.
 """
+ADVICE = "send plain data instead, and create such an object in the process that uses it"
 
 
 def explain(function: Any, error: Exception) -> str:
@@ -32,45 +38,90 @@ def explain(function: Any, error: Exception) -> str:
 
     `error` is the exception that pickling the whole function raised.
     """
-    words, place, value, seen = "it uses ", "", function, {id(function)}
-    for _ in range(DEPTH_MAX):
-        found = next(
-            (
-                (text, part)
-                for text, part in _parts(value, place)
-                if id(part) not in seen and _failure(part)
-            ),
-            None,
-        )
-        if found is None:
-            break
-        text, part = found
-        seen.add(id(part))
-        # A Condition is usually an internal part of a queue or an event. Stop here, so that the
-        # message names the object that the user knows.
-        if type(part) is threading.Condition and place:
-            break
-        if place and isinstance(value, types.FunctionType | type):
-            words += f"{place}, which uses "
-        place, value = text, part
-    kind = type(value)
-    error = _failure(value) or error
-    if not place:
+    chain = _search(function, "")
+    if not chain:
         return f"something it uses can't be pickled: {error}"
-    name = (
-        kind.__qualname__
-        if kind.__module__ in ("builtins", "__main__")
-        else f"{kind.__module__}.{kind.__qualname__}"
-    )
+    code = types.FunctionType | type
+    users = [at for at, (_, part) in enumerate(chain[:-1]) if issubclass(type(part), code)]
+    words = "".join(f"{chain[at][0]}, which uses " for at in users)
+    # The step after the last function or class is the variable that the user wrote.
+    place, value = chain[users[-1] + 1 if users else 0]
+    variable = re.fullmatch(r"the global (\w+)|(\w+) from the enclosing function", place)
+    todo = advice(variable[1] or variable[2]) if variable else "create it in the task instead"
+    if variable and value is not chain[-1][1]:
+        todo = f"{variable[1] or variable[2]} is a {type_name(type(value))}; {todo}"
+    return f"it uses {words}{_culprit(chain, error)}: {todo}"
+
+
+def advice(variable: str) -> str:
+    """Return what to do about a variable that a function uses, and that can't be sent."""
     return (
-        f"{words}{place}, a {name}, which can't be pickled ({error}): create it in the task instead"
+        f"use {variable} only outside the task, create it in the task, "
+        "or assign it as a global in a function passed to grid.setup"
     )
+
+
+def unpicklable(value: object, error: BaseException) -> str:
+    """Return the error message for a task's result, `value`, that can't be pickled."""
+    chain = _search(value, "result")
+    cause = f"it holds {_culprit(chain, error)}" if chain else error
+    return f"the task's result, of type {type_name(type(value))}, can't be sent: {cause}: {ADVICE}"
+
+
+def note_argument(error: Exception, arguments: Mapping[str, Any]) -> None:
+    """Add a note to an error from pickling `arguments`, which are given by their descriptions."""
+    for place, value in arguments.items():
+        if not isinstance(error, MemoryError) and _failure(value):
+            chain = [(place, value), *_search(value, place)]
+            add_note(error, f"a task can't be given {_culprit(chain, error)}: {ADVICE}")
+            return
+
+
+def add_note(error: BaseException, text: str) -> None:
+    """Add a note to an exception, even if the exception is frozen."""
+    vars(error).setdefault("__notes__", []).append(f"grid: {text}")
+
+
+def _culprit(chain: list[tuple[str, Any]], error: BaseException) -> str:
+    place, value = chain[-1]
+    return (
+        f"{place}, a {type_name(type(value))}, which can't be pickled ({_failure(value) or error})"
+    )
+
+
+def _search(value: Any, place: str) -> list[tuple[str, Any]]:
+    """Return the (description, object) of each step from `value` to the part that can't be pickled.
+
+    `place` is the description of `value`. The list is empty if `value` itself is at fault.
+    """
+    chain: list[tuple[str, Any]] = []
+    seen = {id(value)}
+    # Looking at a proxy runs its `__getattr__`, which may raise anything.
+    with contextlib.suppress(Exception):
+        for _ in range(DEPTH_MAX):
+            found = next(
+                (
+                    step
+                    for step in _parts(value, place)
+                    if id(step[1]) not in seen and _failure(step[1])
+                ),
+                None,
+            )
+            # A Condition is usually an internal part of a queue or an event. Stop before it, so
+            # that the message names the object that the user knows.
+            if found is None or (type(found[1]) is threading.Condition and place):
+                break
+            chain.append(found)
+            place, value = found
+            seen.add(id(value))
+    return chain
 
 
 def _failure(part: Any) -> Exception | None:
     """Return the exception that pickling `part` raises, or None if pickling succeeds."""
     try:
-        cloud_dumps(part)
+        if type(part) not in SCALARS:
+            cloud_dumps(part)
     except Exception as error:
         # A user's `__reduce__` may raise anything.
         return error
@@ -85,7 +136,7 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
     if isinstance(value, types.FunctionType):
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:
-                part = value.__globals__[name]
+                part = own_variables.to_send(value.__module__, name, value.__globals__[name])
                 yield (
                     (name if isinstance(part, types.FunctionType | type) else f"the global {name}"),
                     part,

@@ -30,6 +30,7 @@ from grid.api.pickling.exceptions import limit
 from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
+from grid.api.pickling.unsendable import note_argument
 from grid.ipc.wire import Buffer
 
 OUT_OF_BAND_BYTES = 64 << 10
@@ -267,4 +268,9 @@ def pickle_call(
         return relocatable(pickle.dumps((args, None), 5))
     if kwargs and not large:
         large = any(map(is_large, kwargs.values()))
-    return pickle_value((args, kwargs or None), table, large)
+    try:
+        return pickle_value((args, kwargs or None), table, large)
+    except Exception as error:
+        numbered = {f"args[{index}]": value for index, value in enumerate(args)}
+        note_argument(error, numbered | (kwargs or {}))
+        raise

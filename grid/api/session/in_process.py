@@ -30,9 +30,10 @@ from pathlib import Path
 from typing import Any
 
 from grid.api.channel.requests import Requests
-from grid.api.errors import GridError, UnpicklableResult, report_unread, unpicklable
+from grid.api.errors import GridError, UnpicklableResult, report_unread
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind

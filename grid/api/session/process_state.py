@@ -21,6 +21,7 @@ from grid.api.folders import folder
 from grid.api.folders.layers import written
 from grid.api.pickling import definitions, main_module
 from grid.api.pickling.functions import States, unwrap, wrap
+from grid.api.session.setups import SETUPS
 from grid.api.settings import modules, process
 from grid.api.settings.prototypes import PROTOTYPES
 
@@ -48,10 +49,20 @@ ASPECTS: list[Aspect] = [
     PROTOTYPES,
 ]
 """All aspects, in the order in which a worker applies them."""
-FOR_CLOSED = (process.PROCESS,)
+FOR_CLOSED: tuple[Aspect, ...] = (process.PROCESS,)
 """The aspects that can affect even a closed function. A closed function neither looks up names at
 run time nor opens files (see `grid.api.analysis.purity.is_closed`).
 """
+
+
+def include_setups() -> None:
+    """Add the aspect of `grid.setup`, which other scripts should not spend time on.
+
+    Set-ups may read the job's files, and may be needed to unpickle any of the other states.
+    """
+    global ASPECTS, FOR_CLOSED
+    if SETUPS not in ASPECTS:
+        ASPECTS, FOR_CLOSED = [folder.ASPECT, SETUPS, *ASPECTS[1:]], (SETUPS, *FOR_CLOSED)
 
 
 def capture() -> States:
@@ -65,7 +76,11 @@ def features(states: States) -> list[str]:
 
     The names are those of `grid.protocol.features`. Users' processes don't import that package.
     """
-    return ["compiled"] if PROTOTYPES.name in states or modules.MODULES.changes_compiled else []
+    needed = {
+        "compiled": PROTOTYPES.name in states or modules.MODULES.changes_compiled,
+        "setup": SETUPS.name in states,
+    }
+    return [name for name, is_needed in needed.items() if is_needed]
 
 
 def changed(states: States, closed: bool = False) -> bool:
@@ -82,6 +97,8 @@ def changed(states: States, closed: bool = False) -> bool:
 
 def enter(states: States) -> None:
     """Apply `states`, which were sent with a function, to this worker's process."""
+    if SETUPS.name in states:
+        include_setups()
     for aspect in ASPECTS:
         aspect.enter(states.get(aspect.name))
 
@@ -103,6 +120,9 @@ def identify(data: bytes, states: States) -> bytes:
     lasting = {aspect.name: states[aspect.name] for aspect in ASPECTS if aspect.name in states}
     if "folder" in lasting:
         lasting["folder"] = written(lasting["folder"])
+    if SETUPS.name in lasting:
+        # A set-up's key is a hash of its function.
+        lasting[SETUPS.name] = [key for key, *_ in lasting[SETUPS.name]]
     if "main" in lasting and main_module.ASKS not in function:
         lasting["main"] = lasting["main"].code
     return hashlib.blake2b(

@@ -32,6 +32,7 @@ from grid.api.errors import GridError
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.session import task_output
 from grid.api.session.function_table import Functions
+from grid.api.session.setups import SETUPS
 from grid.api.settings.modules import MODULES
 from grid.api.settings.process import PROCESS
 from grid.api.settings.prototypes import PROTOTYPES
@@ -337,5 +338,5 @@ class Session:
                 # `join` raises RuntimeError for a thread that is still starting.
                 with contextlib.suppress(RuntimeError):
                     thread.join(JOIN_S_MAX)
-        for holder in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS):
+        for holder in (DEFINITIONS, MODULES, PROTOTYPES, PROCESS, SETUPS):
             holder.release()

@@ -235,6 +235,10 @@ class Modules:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
 
+    def names(self) -> list[str]:
+        """Return the names of the job's own modules whose import has ended."""
+        return [name for name in list(self._imported) if ":" not in name]
+
     def large_in(self, module: types.ModuleType) -> dict[str, Any]:
         """Return the values in `module` that are too large to check at every submit, by name."""
         imported = self._imported.get(module.__name__)
@@ -286,8 +290,10 @@ class Modules:
     def _pickle(self, changes: Changes, sources: dict[str, bytes]) -> bytes | None:
         if not changes and not sources:
             return None
+        from grid.api.pickling.own_variables import to_send
         from grid.api.pickling.pickler import can_send, cloud_dumps
 
+        changes = {at: to_send(*at, value) for at, value in changes.items()}
         try:
             return cloud_dumps((changes, sources))
         except Exception:

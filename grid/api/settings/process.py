@@ -21,19 +21,21 @@ setting that can't be pickled is left out, with one warning.
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
 import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
 from grid.api.settings.attributes import ATTRIBUTES, assigned
+from grid.api.settings.effects import Effects, Overridden, Values
 from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
 from grid.api.settings.standard import (
     PINNED,
@@ -55,6 +57,11 @@ _UNSET = object()
 """A baseline that equals no real value. It forces the setting to be sent."""
 _UNKNOWN = b""
 """The value of `_Reading.state` when the settings have to be pickled again."""
+_OVERRIDDEN = "overridden"
+"""The name under which `effects.Overridden` is sent among the settings."""
+
+Snapshot = tuple[Values, Overridden]
+"""A process's settings without the effects of its set-ups, as `Effects.without` returns them."""
 
 
 class _Reading:
@@ -70,6 +77,8 @@ class _Reading:
         self.context: contextvars.Context | None = None
         self.values: dict[str, Any] = {}
         self.versions: dict[str, int] = {}
+        self.effects = 0
+        """The value of `Effects.version` when the settings were read."""
         self.changes = 0
         """The number of times that reading the settings again found a different value."""
         self.state: bytes | None = _UNKNOWN
@@ -128,7 +137,9 @@ class Process:
         self._local = threading.local()
         self._target: dict[str, Any] = {}
         """The value that each setting must have at the start of a worker's next task."""
-        self._entered: bytes | None = None
+        self._effects = Effects()
+        self._entered: tuple[bytes | None, int] = None, 0
+        """The state from which `_target` was made, and the value of `Effects.version` then."""
         self._sent: frozenset[str] = frozenset()
         self._inherited: frozenset[str] = frozenset()
         """The names of the settings that the script had changed before this process started."""
@@ -142,14 +153,15 @@ class Process:
         """
         if inherited:
             fresh = dict(self._refresh().values)
-            values = self._load(inherited, {})
+            values, _ = self._load(inherited, {})
             self._inherited = frozenset(
                 name for name in PYTHON_SETTINGS if name in values and values[name] != fresh[name]
             )
             self._apply(values)
         self._watch()
         seen = self._refresh()
-        self._base, self._target, seen.state = dict(seen.values), dict(seen.values), None
+        self._base, self._target = dict(seen.values), dict(seen.values)
+        seen.state = _UNKNOWN if self._effects.version else None
 
     def begin_elsewhere(self) -> None:
         """Record the baseline when workers inherit nothing from this process, as under
@@ -172,7 +184,7 @@ class Process:
     def inherit(self) -> bytes:
         """Return a pickle of the settings that child processes don't inherit automatically."""
         self._watch()
-        values = self._refresh().values
+        values, _ = self._effects.without(self._refresh().values)
         return self._dump(
             {
                 name: self._table[name].pack(value, {})
@@ -205,13 +217,42 @@ class Process:
             self._changed("switches")
         seen = self._refresh()
         if seen.state is _UNKNOWN:
-            own = {name: value for name, value in seen.values.items() if value != self._base[name]}
-            packed = {
-                name: self._table[name].pack(value, self._base[name]) for name, value in own.items()
-            }
-            packed = {name: value for name, value in packed.items() if value != {}}
-            seen.state = self._dump(packed) if packed else None
+            seen.state = self.pack(self._effects.without(seen.values))
         return seen.state
+
+    def pack(self, snapshot: Snapshot) -> bytes | None:
+        """Return a pickle of a snapshot's differences from the baseline, or None if it has none."""
+        values, overridden = snapshot
+        own = {name: value for name, value in values.items() if value != self._base[name]}
+        packed = {
+            name: self._table[name].pack(value, self._base[name]) for name, value in own.items()
+        }
+        packed[_OVERRIDDEN] = overridden
+        packed = {name: value for name, value in packed.items() if value != {}}
+        return self._dump(packed) if packed else None
+
+    def snapshot(self) -> Snapshot:
+        """Return the current settings. Unlike `capture`, this works before `begin`."""
+        return self._effects.without(self._read_all(self._table))
+
+    @contextlib.contextmanager
+    def setting_up(self, key: str) -> Iterator[None]:
+        """Record what the block changes as the effect of the set-up `key` (see `effects.py`)."""
+        # A worker can't tell which attributes a set-up assigns, so it gets the script's values.
+        names = [name for name in self._table if name != "attributes"]
+        before = self._read_all(names)
+        yield
+        if PINNED:
+            os.environb.update(PINNED)
+        self._target |= self._effects.add(key, before, self._read_all(names))
+        self._version += 1
+        self.touched()
+
+    def _read_all(self, names: Collection[str]) -> Values:
+        for name in names:
+            self._changed(name)
+        values = self._refresh().values
+        return {name: values[name] for name in names}
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the settings no longer match `state`, an earlier result of `capture`."""
@@ -253,11 +294,11 @@ class Process:
 
         Raises GridError if a setting can't be applied on this machine.
         """
-        if state != self._entered:
-            values = self._load(state, self._base) if state is not None else {}
-            self._target = self._base | values
-            self._sent = frozenset(values)
-            self._entered = state
+        if (state, self._effects.version) != self._entered:
+            values, overridden = self._load(state, self._base) if state is not None else ({}, {})
+            self._target, set_up = self._effects.over(self._base | values, overridden)
+            self._sent = frozenset({*values, *set_up})
+            self._entered = state, self._effects.version
         self._apply(self._target)
         seen = self._refresh()
         # Read the values back, because a time zone or a limit may differ slightly once applied.
@@ -312,7 +353,8 @@ class Process:
 
     def _read(self, seen: _Reading) -> None:
         self._watch()
-        version, context, changed = self._version, contextvars.copy_context(), False
+        version, context = self._version, contextvars.copy_context()
+        changed, seen.effects = seen.effects != self._effects.version, self._effects.version
         now = tuple(
             part.copy() if isinstance(part, list | dict) else part for part in polled_values()
         )
@@ -367,7 +409,7 @@ class Process:
 
     # ---- changing ----
 
-    def _load(self, data: bytes, base: dict[str, Any]) -> dict[str, Any]:
+    def _load(self, data: bytes, base: dict[str, Any]) -> Snapshot:
         """Unpickle `data`, a result of `_dump`, and return all its settings.
 
         The operating system's settings are also applied at once.
@@ -379,11 +421,13 @@ class Process:
         values: dict[str, Any] = {}
         for part in pickle.loads(data):
             self._apply(values)
+            packed = pickle.loads(part)
+            overridden = packed.pop(_OVERRIDDEN, {})
             values |= {
                 name: self._table[name].unpack(value, base.get(name, {}))
-                for name, value in pickle.loads(part).items()
+                for name, value in packed.items()
             }
-        return values
+        return values, overridden
 
     def _apply(self, values: dict[str, Any]) -> None:
         now = self._refresh().values

@@ -8,5 +8,6 @@ creates the stages. Start with `stage.py`.
 - `submit_stage.py` is the stage of submitted calls, with their futures.
 - `futures.py` is the base class of those futures.
 - `outcomes.py` holds results and errors until a thread asks for them to be unpickled.
+- `setup_hints.py` points to `grid.setup` in errors that look like missing set-up.
 - `ordered_wait.py` makes `wait` and `as_completed` repeatable when a script is run again.
 """

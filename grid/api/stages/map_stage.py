@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError, report_unread
 from grid.api.folders import changes, folder
-from grid.api.pickling import exceptions, serialize
+from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Failure, Outcome, open_results
@@ -154,7 +154,11 @@ class MapStage(Stage):
         with self._lock:
             writer, cuts = self._writer, self._cuts
             before = writer.size
-            writer.add(item)
+            try:
+                writer.add(item)
+            except Exception as error:
+                unsendable.note_argument(error, {f"items[{self.sent}]": item})
+                raise
             self.sent += 1
             if not cuts:
                 full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX

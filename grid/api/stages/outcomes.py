@@ -19,6 +19,7 @@ from typing import Any
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, RemoteTraceback, TaskError
 from grid.api.pickling import serialize
+from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
 
 MAPPED_FILES_MAX = 128
@@ -115,6 +116,7 @@ class Values(Outcome):
 def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseException:
     error = serialize.load_exception(body)
     if error is not None:
+        add_hint(error)
         if (
             error.__cause__ is not None
             or error.__context__ is not None

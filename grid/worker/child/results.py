@@ -25,12 +25,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
 
-from grid.api.errors import GridError, unpicklable
+from grid.api.errors import GridError
 from grid.api.folders import changes, outside_writes, unsent_messages
 from grid.api.folders.changes import Change
 from grid.api.folders.folder import Folder
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.classes import set_namespace
+from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
 from grid.api.session.session import Session

@@ -28,6 +28,7 @@ from grid.api.ref_cache import cache
 from grid.api.session import current
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
+from grid.api.session.setups import SETUPS
 from grid.api.settings import process
 from grid.ipc import wire
 from grid.ipc.channel import Channel, ChannelClosed
@@ -93,6 +94,7 @@ class TaskLoop:
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
         self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
+        SETUPS.running_task = lambda: self.session.task
         self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
 
     def run(self, run: wire.Run, body: Any) -> None:
@@ -108,6 +110,11 @@ class TaskLoop:
         try:
             loaded = self.loader.function(run)
         except BaseException as error:
+            if SETUPS.failed:
+                reporter.take_prints(run.lo)
+                reporter.fail_all("raised", error, f"a set-up failed in the worker: {error}")
+                # The set-up may be half done, so only a new worker can try it again.
+                self._end()
             reporter.fail_all("raised", error, f"the function can't be loaded: {error}")
             return
         try:
@@ -127,8 +134,8 @@ class TaskLoop:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
         if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
             self._modules = len(sys.modules)
-            # Discard any text that the newly imported modules have printed. The script has imported
-            # the same modules, so the user has already seen that text.
+            # Discard any text that set-ups and newly imported modules have printed. The script has
+            # run the same code, so the user has already seen that text.
             self.prints.take()
             process.PROCESS.adopt()
             self._restore_process()

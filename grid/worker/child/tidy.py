@@ -23,6 +23,7 @@ from collections.abc import Callable
 from typing import Any
 
 from grid.api import patches
+from grid.api.session.setups import SETUPS
 from grid.api.settings.process import PROCESS
 from grid.api.settings.standard import Setting
 from grid.worker.child.prints import Prints
@@ -97,6 +98,7 @@ def finish(alone: bool) -> None:
         if (
             not thread.daemon
             and thread not in (threading.main_thread(), threading.current_thread())
+            and thread not in SETUPS.threads
             and not _is_kept(thread)
         ):
             thread.join()

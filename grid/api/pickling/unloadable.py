@@ -1,0 +1,177 @@
+"""Names the object that makes a pickle fail to load.
+
+Some objects can be pickled but not unpickled. The usual case is a proxy whose `__getattr__`
+recurses while the object is still empty, as inside a tqdm bar. The error then says nothing about
+the object, and the original is in another process.
+
+We therefore load the pickle again with Python's own unpickler, whose steps we can watch. After the
+step that fails, no further code of the pickle is run. The remaining steps only show where the
+broken object would have been stored, such as in another object's attribute or a function's global.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import types
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar, Final, NamedTuple
+
+from grid.api.errors import GridError, type_name
+from grid.api.pickling.unsendable import ADVICE, DEPTH_MAX, add_note, advice
+from grid.ipc.wire import Buffer
+
+PICKLE_BYTES_MAX: Final = 8 << 20
+"""A larger pickle is not examined, because Python's own unpickler would take many seconds."""
+_STEPS: Final[dict[int, Callable[[Any], None]]] = pickle._Unpickler.dispatch
+
+
+def explain(
+    error: Exception,
+    what: str,
+    data: Buffer,
+    buffers: Iterable[Any] = (),
+    kind: type[Exception] = TypeError,
+) -> None:
+    """Add a note to `error`, which loading the pickle `data` has raised, if it has one culprit.
+
+    `what` describes the pickled value, as in "the task's result". A RecursionError says nothing
+    by itself, so this function raises an exception of type `kind` in its place.
+    """
+    if isinstance(error, GridError | MemoryError | ImportError) or len(data) > PICKLE_BYTES_MAX:
+        return
+    tracer = _Tracer(io.BytesIO(data), buffers=buffers)
+    try:
+        root = tracer.load()
+        if not tracer.holders:
+            return
+        tracer.note(None, root)
+        text = _describe(what, tracer.holders, type(error).__name__)
+    # The data may be damaged, or a stand-in may not support one of the remaining steps.
+    except Exception:
+        return
+    if isinstance(error, RecursionError):
+        raise kind(text) from None
+    add_note(error, text)
+
+
+class _Unbuilt:
+    """A stand-in for an object that was not created. It ignores the items that are added to it."""
+
+    def __init__(self, maker: Any) -> None:
+        self.kind = maker if isinstance(maker, type) else None
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        pass
+
+    def append(self, value: Any) -> None:
+        pass
+
+    add = append
+
+
+class _Holder(NamedTuple):
+    """An object, and the keys that lead from its pickled state to the next object inside it."""
+
+    thing: Any
+    keys: tuple[Any, ...]
+
+
+class _Tracer(pickle._Unpickler):
+    """An unpickler that goes on after an error, and records the holders of the broken object."""
+
+    stack: list[Any]
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.holders: list[_Holder] = []
+        """The broken object, followed by the objects that contain it, from the inside out."""
+
+    def note(self, thing: Any, state: Any) -> None:
+        """Record `thing` as the next holder if its `state` contains the previous one."""
+        keys = _keys_to(self.holders[-1].thing, state, DEPTH_MAX, set())
+        if keys is not None and thing is not self.holders[-1].thing:
+            self.holders.append(_Holder(thing, keys))
+
+    def find_class(self, module: str, name: str) -> Any:
+        try:
+            return super().find_class(module, name)
+        except Exception:
+            if not self.holders:
+                raise
+            return _Unbuilt(None)
+
+    def _run(self, opcode: int, count: int) -> None:
+        """Run a step that replaces the top `count` items of the stack and may call any code."""
+        target, *arguments = self.stack[-count:]
+        rest = len(self.stack) - count
+        failed_before = bool(self.holders)
+        if not failed_before:
+            try:
+                _STEPS[opcode](self)
+                return
+            except Exception:
+                pass
+        made = thing = target if opcode == pickle.BUILD[0] else _Unbuilt(target)
+        state = arguments[0]
+        # A function or class gets its state from a call with the arguments (object, state).
+        if opcode == pickle.REDUCE[0] and len(state) == 2 and _sets_state(target):
+            thing, state = state
+        self.stack[rest:] = [made]
+        if failed_before:
+            self.note(thing, state)
+        else:
+            self.holders.append(_Holder(thing, ()))
+
+    dispatch: ClassVar[dict[int, Callable[[Any], None]]] = {
+        **_STEPS,
+        pickle.BUILD[0]: lambda self: self._run(pickle.BUILD[0], 2),
+        pickle.REDUCE[0]: lambda self: self._run(pickle.REDUCE[0], 2),
+        pickle.NEWOBJ[0]: lambda self: self._run(pickle.NEWOBJ[0], 2),
+        pickle.NEWOBJ_EX[0]: lambda self: self._run(pickle.NEWOBJ_EX[0], 3),
+    }
+
+
+def _sets_state(function: Any) -> bool:
+    names = ("settle_function", "_function_setstate", "settle_class")
+    return isinstance(function, types.FunctionType) and function.__name__ in names
+
+
+def _keys_to(wanted: Any, value: Any, depth: int, seen: set[int]) -> tuple[Any, ...] | None:
+    """Return the keys that lead through built-in containers to `wanted`, or None if none do."""
+    if value is wanted:
+        return ()
+    if depth and issubclass(type(value), dict | list | tuple) and id(value) not in seen:
+        seen.add(id(value))
+        for key, part in dict.items(value) if issubclass(type(value), dict) else enumerate(value):
+            if (keys := _keys_to(wanted, part, depth - 1, seen)) is not None:
+                return key, *keys
+    return None
+
+
+def _describe(what: str, holders: list[_Holder], error: str) -> str:
+    """Return a sentence that names the variable, and the outermost and innermost objects in it."""
+    kinds: list[type] = []
+    variable = place = ""
+    for thing, keys in holders[:-1]:
+        if type(thing) is types.FunctionType:
+            if keys[1:2] == ("__globals__",):
+                variable, place = keys[2], f"the global {keys[2]}"
+            elif keys[1:2] == ("__closure__",):
+                variable = thing.__code__.co_freevars[keys[2]]
+                place = f"{variable} from the enclosing function"
+            else:
+                place = "the default of an argument"
+            place = f"{thing.__name__} uses {place}"
+            break
+        kind = thing.kind if type(thing) is _Unbuilt else type(thing)
+        if kind is not None:
+            kinds.append(thing if issubclass(kind, type) else kind)
+    if not place:
+        names = [key for key in holders[-1].keys if isinstance(key, str)]
+        place = f"{what} holds {repr(names[-1]) if names else 'a value'}"
+    if kinds:
+        place += f", a {type_name(kinds[-1])}"
+    cause = f"{error} in a {type_name(kinds[0])}" if len(kinds) > 1 else error
+    todo = advice(variable) if variable else ADVICE
+    return f"{place}, which can't be unpickled ({cause}): {todo}"

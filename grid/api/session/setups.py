@@ -1,0 +1,312 @@
+"""Records a script's set-ups, the functions passed to `grid.setup`, and repeats them in workers.
+
+The list of set-ups is part of the state that is sent with each function (see `process_state.py`). A
+worker calls those that it has not called yet, before it unpickles anything else. Late workers,
+nested calls and restarted scripts therefore need no mechanism of their own.
+
+- A set-up is sent with the script's globals, modules and settings as they were just before the
+  script called it. The worker thus starts from the same state, and nothing is done twice.
+- A set-up has the same key in every run of the script, so a worker that outlives a takeover doesn't
+  call it again.
+- If a module calls `grid.setup` while it is imported, only the module's name is sent. A worker
+  imports the module, which makes the call.
+- `settings/effects.py` and `pickling/own_variables.py` keep what a set-up did in a worker from
+  being overwritten with the script's state.
+"""
+
+from __future__ import annotations
+
+import dis
+import hashlib
+import importlib
+import os
+import sys
+import threading
+import types
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
+
+from cloudpickle import cloudpickle
+
+from grid.api.errors import GridError
+from grid.api.pickling import main_module, own_variables
+from grid.api.pickling.definitions import DEFINITIONS, nested
+from grid.api.pickling.functions import dump_function, load_function, load_states, unwrap, wrap
+from grid.api.pickling.own_variables import Variable
+from grid.api.settings.modules import MODULES
+from grid.api.settings.process import PROCESS, Snapshot
+
+SETUPS_MAX: Final = 1000
+"""The maximum number of set-ups in one process. All of them are sent with each function, and each
+new worker calls all of them.
+"""
+FAILED: Final = "grid: this error comes from the set-up"
+"""The beginning of the note on an exception that a set-up has raised in a worker."""
+
+
+class Step(NamedTuple):
+    """One set-up. It is sent as a plain tuple."""
+
+    key: str
+    name: str
+    module: str
+    """The module whose import calls the set-up, or "" if `data` holds the function."""
+    data: bytes
+    """The pickled function, wrapped with the states of `__main__` and of the job's modules."""
+    settings: bytes | None = None
+    """The process settings, as `Process.enter` takes them."""
+    variables: tuple[Variable, ...] = ()
+    """The global variables that the set-up has assigned or changed in the script."""
+    may_fail: bool = False
+    """True if the function was defined and set up again, as when a notebook's cell is corrected."""
+
+
+State = tuple[tuple[Any, ...], ...]
+
+
+class Setups:
+    """The set-ups of this process. It implements `grid.api.session.process_state.Aspect`."""
+
+    name = "setups"
+
+    def __init__(self) -> None:
+        self.failed = False
+        """True if a set-up has failed in this worker, which may have left it half done."""
+        self.threads: weakref.WeakSet[threading.Thread] = weakref.WeakSet()
+        """The threads that set-ups have started. The end of a task doesn't wait for them."""
+        self.running_task: Callable[[], object] | None = None
+        """A function that identifies the running task. It is None unless this is a worker."""
+        self._steps: list[Step] = []
+        """The set-ups that this process has registered. A worker drops them when the task ends."""
+        self._task: object = None
+        self._received: list[Step] = []
+        """The set-ups that came with the running task."""
+        self._snapshots: dict[str, Snapshot] = {}
+        """The settings before each of `_steps`. They can't be pickled until the script has a
+        session, because only their differences from a fresh worker are sent.
+        """
+        self._codes: dict[str, types.CodeType | None] = {}
+        self._called: set[str] = set()
+        self._imports: dict[str, tuple[types.CodeType, int]] = {}
+        """The top-level code of each module with set-ups, and their number so far."""
+        self._thread = threading.local()
+        self._lock = threading.Lock()
+
+    # ---- registering ----
+
+    @property
+    def is_running(self) -> bool:
+        """True if this thread is in a set-up."""
+        return getattr(self._thread, "is_running", False)
+
+    def add(self, function: Callable[[], object], name: str) -> None:
+        """Call a function, and register it if it succeeds.
+
+        Raises TypeError before the call if the function can't be pickled.
+        """
+        with own_variables.importing() as imported:
+            pickled = dump_function(function)
+        digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
+        same = [step.key for step in self._own() if step.key.startswith(digest)]
+        key = f"{digest}/{int(same[-1].partition('/')[2]) + 1 if same else 0}"
+        step, snapshot = self._begin(key, name, "", pickled)
+        # A task may register what an earlier task or the script has already run in this worker.
+        if self.running_task is None or key not in self._called:
+            before = _Globals(function)
+            self._call(key, function)
+            step = step._replace(variables=(*dict.fromkeys([*imported, *before.changed()]),))
+            _record_variables(step)
+        self._register(step, snapshot, getattr(function, "__code__", None))
+
+    def add_import(self, function: Callable[[], object], name: str, top: types.FrameType) -> None:
+        """Call a function for a module that is being imported, whose top-level frame is `top`."""
+        module = top.f_globals["__name__"]
+        code, count = self._imports.get(module, (None, 0))
+        count = count + 1 if code is top.f_code else 1
+        self._imports[module] = top.f_code, count
+        key = f"{module}/{count}"
+        if self.running_task is not None:
+            self._call(key, function)
+            return
+        step, snapshot = self._begin(key, name, module, b"")
+        self._call(key, function)
+        if key not in self._snapshots:
+            self._register(step, snapshot, None)
+
+    def _begin(self, key: str, name: str, module: str, pickled: bytes) -> tuple[Step, Snapshot]:
+        if len(self._called) >= SETUPS_MAX:
+            raise GridError(
+                f"grid.setup was called over {SETUPS_MAX} times, and each new worker must repeat "
+                "all these calls: pass values that keep changing to the tasks as arguments"
+            )
+        states = {aspect.name: aspect.capture() for aspect in (DEFINITIONS, MODULES)}
+        return Step(key, name, module, wrap(pickled, states)), PROCESS.snapshot()
+
+    def _register(self, step: Step, snapshot: Snapshot, code: types.CodeType | None) -> None:
+        with self._lock:
+            steps = [
+                other._replace(may_fail=True)
+                if other.name == step.name and _redefines(code, self._codes[other.key])
+                else other
+                for other in self._own()
+            ]
+            self._codes[step.key] = code
+            # A cell that is run again and again adds only one call for a new worker.
+            if steps and not step.module and steps[-1].key.split("/")[0] == step.key.split("/")[0]:
+                repeated = steps.pop()
+                step = step._replace(
+                    variables=(*dict.fromkeys(repeated.variables + step.variables),)
+                )
+                snapshot = self._snapshots.pop(repeated.key)
+            self._snapshots[step.key] = snapshot
+            self._steps = [*steps, step]
+
+    def _own(self) -> list[Step]:
+        if self.running_task is not None and self._task != (task := self.running_task()):
+            self._task, self._steps, self._snapshots, self._codes = task, [], {}, {}
+        return self._steps
+
+    def _call(self, key: str, function: Callable[[], object]) -> None:
+        """Call a set-up, and record its threads and its effect on the process's settings."""
+        threads = set(threading.enumerate())
+        self._thread.is_running = True
+        try:
+            with PROCESS.setting_up(key):
+                function()
+        finally:
+            self._thread.is_running = False
+        self._called.add(key)
+        self.threads.update(thread for thread in threading.enumerate() if thread not in threads)
+
+    def keys(self) -> list[str]:
+        """Return the keys of the registered functions, without those that imports have added."""
+        return [step.key for step in self._own() if not step.module]
+
+    def release(self) -> None:
+        """Drop the references to the script's objects, so that they can be freed when it ends."""
+        self._steps, self._snapshots = [], {}
+        own_variables.release()
+
+    # ---- sending ----
+
+    def capture(self) -> State | None:
+        """Return the set-ups that this process's calls depend on, or None if there are none."""
+        with self._lock:
+            own = [(step, self._snapshots[step.key]) for step in self._own()]
+        packed = [step._replace(settings=PROCESS.pack(snapshot)) for step, snapshot in own]
+        return tuple(map(tuple, [*self._received, *packed])) or None
+
+    def changed(self, state: State | None) -> bool:
+        """Return True if a set-up was added since `capture` returned `state`."""
+        last = self._own() or self._received
+        return (last[-1].key if last else None) != (state[-1][0] if state else None)
+
+    # ---- in a worker ----
+
+    def enter(self, state: State | None) -> None:
+        """Call the set-ups in `state` that this worker has not called yet.
+
+        An exception from a set-up propagates, with a note that names the set-up.
+        """
+        # Calls that a set-up makes on the grid must depend only on the set-ups before it.
+        self._received = []
+        for step in (Step(*fields) for fields in state or ()):
+            if step.key not in self._called:
+                try:
+                    self._repeat(step)
+                except BaseException as error:
+                    if not step.may_fail:
+                        self.failed = True
+                        note = f"{FAILED} {step.name}, which a worker calls before its first task"
+                        vars(error).setdefault("__notes__", []).append(note)
+                        raise
+                    for variable in step.variables:
+                        own_variables.values.setdefault(variable, None)
+                self._called.add(step.key)
+            self._received.append(step)
+
+    def _repeat(self, step: Step) -> None:
+        states = load_states(unwrap(step.data)[0])
+        PROCESS.enter(step.settings)
+        for aspect in (DEFINITIONS, MODULES):
+            aspect.enter(states[aspect.name])
+        if step.module:
+            importlib.import_module(step.module)
+            PROCESS.adopt()
+            return
+        function = load_function(step.data)
+        main_module.import_submodules()
+        PROCESS.adopt()
+        PROCESS.restore()
+        self._call(step.key, function)
+        _record_variables(step)
+        main_module.share_classes()
+
+
+SETUPS = Setups()
+
+
+def _redefines(code: types.CodeType | None, earlier: types.CodeType | None) -> bool:
+    """Return True if two functions of one name come from different runs of a notebook's cell."""
+    if code is None or earlier is None or code is earlier or code.co_name == "<lambda>":
+        return False
+    return not os.path.isfile(earlier.co_filename)
+
+
+def _namespace(module: str) -> dict[str, Any]:
+    if module == "__main__":
+        return main_module.namespace()
+    return getattr(sys.modules.get(module), "__dict__", {})
+
+
+def _record_variables(step: Step) -> None:
+    for module, name in step.variables:
+        if name in (values := _namespace(module)):
+            own_variables.add((module, name), values[name])
+
+
+class _Globals:
+    """The globals of the script and of its own modules, just before `function` is called."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        code = getattr(getattr(function, "func", function), "__code__", None)
+        codes = list(nested(code)) if isinstance(code, types.CodeType) else []
+        named = {name for part in codes for name in part.co_names}
+        self._modules = ["__main__", *MODULES.names()]
+        self._values = dict(_variables(self._modules))
+        self._checksums = {
+            variable: own_variables.checksum(value)
+            for variable, value in self._values.items()
+            if variable[1] in named
+        }
+        # An assignment may leave the script's value as it was, and still differ in a worker.
+        self._assigned = {
+            (getattr(function, "__module__", ""), instruction.argval)
+            for part in codes
+            for instruction in dis.get_instructions(part)
+            if instruction.opname == "STORE_GLOBAL"
+        }
+
+    def changed(self) -> tuple[Variable, ...]:
+        """Return the variables that have been assigned since, or changed in place."""
+        return tuple(
+            variable
+            for variable, value in _variables(self._modules)
+            if variable in self._assigned
+            or self._values.get(variable, self) is not value
+            or (
+                variable in self._checksums
+                and self._checksums[variable] != own_variables.checksum(value)
+            )
+        )
+
+
+def _variables(modules: list[str]) -> Iterator[tuple[Variable, Any]]:
+    """Yield the globals of these modules, except for modules of which workers get a copy."""
+    by_value = cloudpickle.list_registry_pickle_by_value()
+    for module in modules:
+        if module not in by_value:
+            for name, value in list(_namespace(module).items()):
+                if name[:2] != "__" and not issubclass(type(value), types.ModuleType):
+                    yield (module, name), value

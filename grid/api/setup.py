@@ -1,0 +1,106 @@
+"""`grid.setup`, which repeats a script's preparations in every worker.
+
+`session/setups.py` keeps the list of these functions, and calls them in workers.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import types
+from collections.abc import Callable
+from typing import TypeVar
+
+import cloudpickle
+
+from grid.api.errors import warn
+from grid.api.needs import SETUP, need
+from grid.api.pickling.classes import set_namespace
+from grid.api.pickling.module_origin import is_installed
+from grid.api.session import current, process_state
+from grid.api.session.function_table import function_name
+from grid.api.session.session import Session
+from grid.api.session.setups import SETUPS
+
+F = TypeVar("F", bound=Callable[[], object])
+
+
+def setup(function: F, /) -> F:
+    """Call `function` now, and once in each worker before it runs the tasks of any later call.
+
+    Use it for global state that the grid can't send, such as a library's registry or an import
+    hook. It returns `function`, so it also serves as a decorator.
+
+        @grid.setup
+        def resolvers():
+            OmegaConf.register_new_resolver("double", lambda x: 2 * x)
+
+    A worker calls these functions in the order of their registration, in the thread that runs
+    tasks, and before it unpickles a task. A function sees the script's globals as they are now.
+    Tasks see their own worker's value of a global that it assigns, unless the script changes that
+    global afterwards.
+
+    If `function` raises an exception here, the exception propagates and nothing is registered. If
+    it raises one in a worker, the task fails with that exception.
+
+    Raises `TypeError` if `function` is not callable or can't be pickled.
+    """
+    if not callable(function):
+        raise TypeError(
+            f"grid.setup needs a function, not {type(function).__name__}: "
+            "pass the function without calling it, as in grid.setup(prepare)"
+        )
+    session = current.attached()
+    # A set-up inside another one is repeated as a part of the outer one.
+    if SETUPS.is_running or (current.wants_in_process() and not (session and session.worker)):
+        function()
+        return function
+    if session is None:
+        # The script's classes need repeatable identifiers, and there is no job's id yet.
+        set_namespace("setup")
+    elif not session.worker and not current.is_forked():
+        need(SETUP)
+        _warn_of_running_maps(session)
+    process_state.include_setups()
+    if top := _importing(session):
+        SETUPS.add_import(function, function_name(function), top)
+    else:
+        SETUPS.add(function, function_name(function))
+    return function
+
+
+def _warn_of_running_maps(session: Session) -> None:
+    for stage in list(session.stages.maps):
+        if stage.unread:
+            warn(
+                f"the map of {stage.name} began before this grid.setup, so its tasks may run "
+                "without it: call grid.setup before the map, or after reading its results"
+            )
+
+
+def _importing(session: Session | None) -> types.FrameType | None:
+    """Return the top-level frame of the module whose import has called `setup`.
+
+    Return None if there is no such module, or if workers can't import it.
+    """
+    frame: types.FrameType | None = sys._getframe(1)
+    while frame is not None:
+        name = frame.f_globals.get("__name__", "")
+        module = sys.modules.get(name)
+        if frame.f_code.co_name == "<module>" and name != "__main__" and module is not None:
+            break
+        frame = frame.f_back
+    if frame is None or module is None:
+        return None
+    if session is not None and session.worker:
+        return frame
+    # A module that was loaded from a file by its path has neither of these marks.
+    if not getattr(module.__spec__, "_initializing", False) and name not in getattr(
+        importlib, "_RELOADING", ()
+    ):
+        return None
+    # After `grid.connect`, other machines get no copy of a newly imported module of the user.
+    if session is not None and session.callers and not is_installed(module.__file__ or ""):
+        cloudpickle.register_pickle_by_value(module)
+        return None
+    return frame
