@@ -22,8 +22,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-import platformdirs
-
 PYPI: Final = "https://pypi.org/simple"
 ASK_S_MAX: Final = 60.0
 """The time limit for asking uv about its settings. uv makes no request to answer that."""
@@ -148,9 +146,8 @@ def _pip_settings(env: Mapping[str, str]) -> dict[str, str]:
         files += [
             home / ".pip/pip.conf",
             Path(env.get("XDG_CONFIG_HOME") or home / ".config", "pip/pip.conf"),
+            home / "Library/Application Support/pip/pip.conf",
         ]
-        if sys.platform == "darwin":
-            files.append(platformdirs.user_config_path("pip") / "pip.conf")
     files += [Path(env.get("VIRTUAL_ENV") or sys.prefix, "pip.conf"), Path(chosen)]
     sections: dict[str, dict[str, str]] = {"global": {}, "install": {}}
     for file in files if chosen != os.devnull else ():
