@@ -71,7 +71,8 @@ ON_CTRL_C = {
 """The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 MANY_FILES = (
-    "Send this file, folder or pattern with the job. Open it with grid.files(). Repeatable."
+    "Send this file, folder or pattern with the job. Open it with grid.files(). "
+    "hf://ORG/MODEL sends a model from Hugging Face. Repeatable."
 )
 
 
@@ -648,6 +649,10 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
             peers_index=peers_index,
             module=job.module,
         )
+    if submission.models:
+        from grid.packing.models.attach import attach
+
+        attach(submission, staging, console.busy)
     job.notes.extend(submission.notes)
     import msgspec
 

@@ -26,6 +26,8 @@ STDLIB = "{stdlib}"
 """A placeholder for the folder of Python's standard library. It stands at the start of a
 pattern.
 """
+MODELS = "@/.models/"
+"""The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """The file names by which the daemon's own folder is recognised (see `grid.peer.home`). That folder
 holds a secret key, so it is never sent as an input.

@@ -226,6 +226,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The names of the secret variables in `env`. Their values must be kept out of pickles."""
     pinned: dict[str, str] = {}
     """The environment variables that assign GPUs. They override `env` and a task's caller."""
+    models: str = ""
+    """The folder with the job's Hugging Face cache, or "" if no model travels with the job."""
 
 
 class Function(ToChild, tag=2, frozen=True):

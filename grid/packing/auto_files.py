@@ -505,10 +505,14 @@ def listed(groups: Sequence[Group]) -> str:
             shown.append(f"{group.label} (more than {FILES_MAX} files)")
         elif count == 1 and not group.label.endswith("/"):
             shown.append(
-                group.label if group.size < SMALL_BYTES else f"{group.label} ({_size(group.size)})"
+                group.label
+                if group.size < SMALL_BYTES
+                else f"{group.label} ({size_text(group.size)})"
             )
         else:
-            shown.append(f"{group.label} ({count} file{'s' * (count != 1)}, {_size(group.size)})")
+            shown.append(
+                f"{group.label} ({count} file{'s' * (count != 1)}, {size_text(group.size)})"
+            )
     more = len(groups) - SHOWN_MAX
     return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
 
@@ -546,5 +550,8 @@ def _is_secret(path: str, base: str) -> bool:
     return False
 
 
-def _size(size: float) -> str:
+def size_text(size: float) -> str:
+    """Return a number of bytes in the form that notes use, such as "1.2 MB"."""
+    if size >= 1e9:
+        return f"{size / 1e9:.1f} GB"
     return f"{size / 1e6:.1f} MB" if size >= 1e6 else f"{math.ceil(size / 1e3)} kB"

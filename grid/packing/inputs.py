@@ -36,6 +36,8 @@ COPY_BYTES = 1 << 20
 FILES_MAX = 1 << 21
 NOTES_MAX = 5
 """The number of skipped files that are reported by name."""
+MODEL_SCHEME = "hf://"
+"""The beginning of a model's URL. The package `models` handles such inputs."""
 
 
 Entry: TypeAlias = tuple[str, int, str, int]
@@ -56,11 +58,13 @@ def find(
     """Return a map from manifest name to absolute path for all files that `specs` match.
 
     Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
-    relative to `script_folder`. Raises PackError if a spec matches no file, or if there are too
-    many files.
+    relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
+    file, or if there are too many files.
     """
     found: dict[str, str] = {}
     for spec, base in specs:
+        if spec.startswith(MODEL_SCHEME):
+            continue
         matched = False
         for path in expand(spec, base, notes):
             matched = True
@@ -75,6 +79,11 @@ def find(
                 "a pattern or path is relative to the folder you are in",
             )
     return found
+
+
+def models(specs: Iterable[tuple[str, Path]]) -> list[str]:
+    """Return the specs that `find` skips, because they are URLs of models."""
+    return [spec for spec, _ in specs if spec.startswith(MODEL_SCHEME)]
 
 
 def placed(found: dict[str, str]) -> dict[str, int]:

@@ -98,6 +98,12 @@ class Submission:
     """
     needs: list[str] = dataclasses.field(default_factory=list)
     """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
+    models: list[str] = dataclasses.field(default_factory=list)
+    """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
+    cached_files: dict[str, str] = dataclasses.field(default_factory=dict)
+    """Further packs, as a map from hash to path. These files are not in the staging folder, so the
+    peer leaves them in place. It copies those that it doesn't have yet.
+    """
     wheels: list[str] = dataclasses.field(default_factory=list)
     """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
     `lock` lists its hash.
@@ -202,6 +208,7 @@ def pack(
         notes=notes,
         cwd=snapshot.name(collector.cwd),
         lay_out=_opens_inputs_by_path(snapshot, collector, placed),
+        models=pack_inputs.models(inputs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
         unsent=_write_unsent(snapshot, staging),

@@ -72,6 +72,9 @@ IMPORT_PATH: Final = "import-path"
 SETUP: Final = "setup"
 """The peer's workers call the functions that a script has passed to `grid.setup`."""
 
+MODELS: Final = "models"
+"""The peer presents a job's models as a Hugging Face cache. See `grid.worker.model_cache`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -88,6 +91,7 @@ ABILITIES: Final[dict[str, str]] = {
     SUPPLY: "share packages with machines that have no index",
     IMPORT_PATH: "run a module with -m, or code that lies outside the script's folder",
     SETUP: "run jobs that call `grid.setup`",
+    MODELS: "load models that travel with a job",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

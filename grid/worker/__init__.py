@@ -5,6 +5,7 @@ in the peer, the daemon on each machine. It runs tasks in the same way whether t
 one leads the job. Start reading at `runner.py`.
 
 - `workspace.py` prepares a job's folder, packages and processes. `archive.py` unpacks its code.
+- `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.
 - `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
   holds the state of one worker.

@@ -41,7 +41,7 @@ from grid.storage import trees
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
-from grid.worker import gpu_devices
+from grid.worker import gpu_devices, model_cache
 from grid.worker.archive import below, unpack
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
@@ -242,9 +242,11 @@ async def open_workspace(
             if caller is not None
             else await _environment(spec, services, data, folder)
         )
-        loans = data.loans = (
-            None if sandbox_spec is None else Loans(folder / "lent", services.relinked)
-        )
+        models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
+        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
+        # share a folder, as they do in Hugging Face's own cache.
+        if sandbox_spec is not None or models is not None:
+            loans = data.loans = Loans(folder / "lent", services.relinked)
         # The sandbox hides places for private data, such as the user's home folder. It also hides
         # any folder that contains such a place, unless the machine's owner has shared that folder.
         # The caller may import modules from a hidden folder. The workers then use the copies in the
@@ -267,6 +269,9 @@ async def open_workspace(
         if spec.options.network:
             given = [*dict(spec.env), *sealed]
             variables |= network_settings.variables(services.trusts(spec), given)
+        if models is not None:
+            await model_cache.fill(models, data, services.name)
+            variables |= model_cache.variables(models, spec.options.network)
         setup = wire.Setup(
             role="worker",
             job=job.hex(),
@@ -292,6 +297,7 @@ async def open_workspace(
             origin=first_leader(spec).hex(),
             home=str(services.jobs.parent),
             loans_folder=str(loans.folder) if loans else "",
+            models=str(models or ""),
         )
         # The limits may have changed while the job's packages were being installed.
         sandbox_spec = sandbox_spec and replace(sandbox_spec, limits=services.limits)

@@ -20,7 +20,7 @@ INDIRECT = {
     "grid.api.folders.private": "Version",
     "grid.api.folders.saved": "Snapshot",
     "grid.api.pickling.exceptions": "LeftBehind",
-    "grid.api.pickling.paths": "joined unsealed",
+    "grid.api.pickling.paths": "joined joined_to_models unsealed",
     "grid.api.settings.modules": "_Missing",
     "grid.data.dask.shuffle": "Written _write _frame_barrier _bag_barrier _read_frame _read_bag",
     "grid.data.sharing": "Stored load",

@@ -132,6 +132,9 @@ def resolve(text: str) -> str:
 _code = ""
 """The folder that contains the job's files on this machine, or "" if `set_code` was not called."""
 _code_bytes = b""
+_models = ""
+"""The folder with the job's models on this machine, or "" if the job has none."""
+_models_bytes = b""
 SEALED_CHARS_MIN = 8
 """The minimum length of a sealed value. A shorter value is too weak to be a secret. It would also
 occur by chance in many pickles, and `relocatable` would have to parse each of those pickles.
@@ -174,6 +177,15 @@ def set_code(folder: str) -> None:
     _code, _code_bytes = folder, os.fsencode(folder)
 
 
+def set_models(folder: str) -> None:
+    """Record the folder with the job's models, which `relocatable` treats like the job's folder.
+
+    A script can then pass the path that `hf_hub_download` returns to a task on another machine.
+    """
+    global _models, _models_bytes
+    _models, _models_bytes = folder, os.fsencode(folder)
+
+
 def reduce_path(value: Any) -> tuple[Any, ...] | None:
     """Return a `__reduce__` value that pickles a `Path` as a single string, so that `relocatable`
     can find the job's folder in it.
@@ -199,7 +211,7 @@ def needs_rewriting(data: Any) -> bool:
 
     `data` is a pickle or a part of a pickle, as bytes or as a bytearray.
     """
-    if _code_bytes and _code_bytes in data:
+    if (_code_bytes and _code_bytes in data) or (_models_bytes and _models_bytes in data):
         return True
     return any(map(data.__contains__, _sealed_bytes)) if _sealed_bytes else False
 
@@ -245,6 +257,10 @@ def _string_opcodes(text: str) -> bytes:
         return b"cgrid.api.pickling.paths\njoined\n(%btR" % b"".join(
             map(_string_opcodes, text.split(_code))
         )
+    if _models and _models in text:
+        return b"cgrid.api.pickling.paths\njoined_to_models\n(%btR" % b"".join(
+            map(_string_opcodes, text.split(_models))
+        )
     for number, value in enumerate(_sealed):
         if value in text:
             return b"cgrid.api.pickling.paths\nunsealed\n(I%d\n%btR" % (
@@ -274,3 +290,8 @@ def unsealed(number: int, *pieces: str) -> str:
 def joined(*pieces: str) -> str:
     """Join the pieces with the job's folder on this machine. Pickles call this function by name."""
     return _code.join(pieces)
+
+
+def joined_to_models(*pieces: str) -> str:
+    """Join the pieces with the folder of the job's models. Pickles call this function by name."""
+    return _models.join(pieces)

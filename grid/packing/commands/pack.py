@@ -144,6 +144,7 @@ def pack_command(
         options=merged,
         notes=notes,
         cwd=snapshot.name(cwd),
+        models=inputs.models(specs),
         lay_out=True,
         needs=[features.COMMANDS, *needs, *shipment.needs],
     )

@@ -46,7 +46,7 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
-from grid.storage.blobs.blob import StoreFull
+from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
 from grid.storage.blobs.store import BlobStore
 from grid.transport.errors import TransportError
 
@@ -234,6 +234,14 @@ class Submissions:
 
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
+        for name, path in dict(submission.get("cached_files") or {}).items():
+            try:
+                await store.copy_in(Path(path), blob := blob_id_from_hex(name), pins)
+            except ValueError as error:
+                raise ControlError(
+                    "staging", f"{path} changed during the submission: {error}", "submit again"
+                ) from None
+            needed(BlobRef(bytes(blob), store.size(blob) or 0))
         wheels = [WheelRef(path.name, await adopt(str(path))) for path in _wheels(submission)]
         stdin, lock = options.get("stdin"), submission.get("lock")
         spec = JobSpec(

@@ -250,6 +250,21 @@ def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync
     return found
 
 
+def copy_file(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
+    """Copy the file at `path` to `temp`, flush the copy to the disk, and return its hash.
+
+    Raises ValueError and OSError as `take_file` does.
+    """
+    try:
+        found = _copy_hashed(disk, path, temp, size)
+        _check_regular(temp, size)
+        sync_file(disk, temp)
+    except BaseException:
+        unlink_quietly(disk, temp)
+        raise
+    return found
+
+
 def _check_regular(path: Path, size: int) -> None:
     status = os.lstat(path)
     if not stat.S_ISREG(status.st_mode) or status.st_size != size:

@@ -211,6 +211,25 @@ class BlobStore:
         synced = self._publish(temp, blob, size) and durable
         return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
+    async def copy_in(self, path: Path, blob: BlobId, owner: str) -> None:
+        """Store the file at `path`, whose hash is `blob`, durably and pinned for `owner`.
+
+        The file stays at `path`. It is not even read if the store already has the blob. Raises
+        ValueError if it has another hash. Also raises StoreFull or OSError.
+        """
+        # The pin comes first, so that a blob that is found intact can't be evicted afterwards.
+        self.pin(owner, blob)
+        synced = False
+        if not await self.intact(blob):
+            size, temp = os.stat(path).st_size, self._layout.temp()
+            found = await self._room.write(
+                self.disk, size, lambda: files.copy_file(self.disk, path, temp, size)
+            )
+            synced = self._publish(temp, found, size)
+            if found != blob:
+                raise ValueError(f"its hash is {found.hex()[:12]} instead of {blob.hex()[:12]}")
+        await self._pin_and_sync(blob, durable=True, synced=synced, owner=owner)
+
     def open_writer(self, blob: BlobId, size: int) -> Writer:
         """Return a writer for downloading a blob chunk by chunk. It resumes an interrupted download
         if there is one.

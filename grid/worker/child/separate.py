@@ -42,9 +42,8 @@ class SeparateReporter(Reporter):
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         setup = self._session.setup
-        self._probe = Probe(
-            call, (setup.code, setup.workdir, setup.inputs, setup.loans_folder, setup.spool)
-        )
+        sent = setup.code, setup.workdir, setup.inputs, setup.models
+        self._probe = Probe(call, (*sent, setup.loans_folder, setup.spool))
         return self._probe
 
     def keep(self, index: int, value: Any) -> None:

@@ -48,6 +48,7 @@ def start_child(channel: Channel) -> wire.Setup:
     if setup.base_snapshot:
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker")
         paths.set_code(setup.code)
+        paths.set_models(setup.models)
     if setup.workdir:
         os.makedirs(setup.workdir, exist_ok=True)
         os.chdir(setup.workdir)

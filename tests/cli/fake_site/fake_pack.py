@@ -21,6 +21,7 @@ class Submission(msgspec.Struct):
     notes: list[str]
     env: dict[str, str] = {}
     needs: tuple[str, ...] = ()
+    models: tuple[str, ...] = ()
 
 
 def pack(

@@ -1,0 +1,134 @@
+"""Downloads the models that a submission names, and adds their files to it.
+
+- A revision is resolved to a commit once, here. All of the model's files come from that commit.
+- Each file is a blob of its own, and is not packed with others. Its blob is therefore the same in
+  every job, whatever else the job sends, and a machine that has the blob needs no transfer.
+- The files stay in the user's Hugging Face cache, and are not staged. The peer copies only those
+  that its store lacks (see `Submission.cached_files`).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from grid.ipc import patterns
+from grid.ipc.errors import PackError
+from grid.packing import auto_files
+from grid.packing.models import hashes, hub, urls
+from grid.packing.pack import Submission
+from grid.protocol import features
+
+FILES_MAX: Final = 2000
+"""The maximum number of files from one model. Each is a separate download, from the hub and between
+peers. A repository with more files is a collection, of which a job needs only a part.
+"""
+SHOWN_MAX: Final = 8
+"""The number of a model's files that an error lists by name."""
+
+
+def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> None:
+    """Add the files that `submission.models` names to the submission, with a note for each model.
+
+    `show` receives lines that describe the progress. Raises PackError.
+    """
+    wanted: dict[str, dict[str, list[str]]] = {}
+    for model, revision, pattern in map(urls.parse, submission.models):
+        wanted.setdefault(model, {}).setdefault(revision, []).append(pattern)
+    files: dict[str, Path] = {}
+    try:
+        with hub.connect() as client:
+            for model, revisions in wanted.items():
+                folder = patterns.MODELS + "--".join(["models", *model.split("/")])
+                commits = {}
+                for revision, globs in revisions.items():
+                    listing = client.list_files(model, revision)
+                    paths = _download(client, model, listing, globs, show)
+                    submission.notes.append(_note(model, listing, paths))
+                    commits[revision] = listing.commit
+                    for name, path in paths.items():
+                        files[f"{folder}/snapshots/{listing.commit}/{name}"] = path
+                for name, commit in _references(commits).items():
+                    files[f"{folder}/refs/{name}"] = path = staging / f"reference-{len(files)}"
+                    path.write_text(commit)
+                if submission.options.get("network") and urls.MAIN not in revisions:
+                    submission.notes.append(
+                        f"warning: with --network, the job asks the hub for the newest {model}: "
+                        f"load it with revision={next(iter(commits.values()))!r}"
+                    )
+        show("Reading the models' files")
+        _add(submission, files)
+    except OSError as error:
+        raise PackError(f"the job's models can't be packed: {error}") from None
+
+
+def _download(
+    client: hub.Hub, model: str, listing: hub.Listing, globs: list[str], show: Callable[[str], None]
+) -> dict[str, Path]:
+    """Return the local path of each of the model's files that one of the patterns matches."""
+    # Dotfiles such as .gitattributes are left out, as they are from all inputs.
+    names = sorted(name for name in listing.names if not auto_files.is_hidden(name))
+    chosen: dict[str, None] = {}
+    for pattern in globs:
+        if not (matched := list(filter(patterns.matcher(pattern), names))):
+            more = f" and {len(names) - SHOWN_MAX} more" * (len(names) > SHOWN_MAX)
+            holder = "the hub was not reached, and the cache" if listing.is_cached_copy else "it"
+            raise PackError(
+                f"no file of hf://{model} matches {pattern}",
+                f"{holder} has {', '.join(names[:SHOWN_MAX]) or 'no files'}{more}",
+            )
+        chosen |= dict.fromkeys(matched)
+    if len(chosen) > FILES_MAX:
+        raise PackError(
+            f"hf://{model} has {len(chosen):,} files to send, but the limit is {FILES_MAX:,}",
+            f"name the files that the job needs: --file hf://{model}/PATTERN",
+        )
+
+    def progress(name: str, done: int, total: int) -> None:
+        amount = f"{auto_files.size_text(done)} of {auto_files.size_text(total)}"
+        show(f"Downloading hf://{model}/{name}: {amount}")
+
+    return {
+        name: client.download(model, listing.commit, name, partial(progress, name))
+        for name in chosen
+    }
+
+
+def _references(commits: dict[str, str]) -> dict[str, str]:
+    """Return the names under which the job finds a model's commits, given each revision's commit.
+
+    If a job has one commit of the model, a script gets that commit without naming a revision.
+    """
+    first, *others = dict.fromkeys(commits.values())
+    named = {revision: commit for revision, commit in commits.items() if revision != commit}
+    return named if others else {urls.MAIN: first} | named
+
+
+def _note(model: str, listing: hub.Listing, paths: dict[str, Path]) -> str:
+    size = auto_files.size_text(sum(path.stat().st_size for path in paths.values()))
+    count = f"{len(paths)} file{'s' * (len(paths) != 1)}"
+    note = f"sent with the job: hf://{model}@{listing.commit} ({count}, {size})"
+    readers = "all members of the grid can read these files"
+    if listing.is_cached_copy:
+        return f"{note}; the hub was not reached, so only cached files are sent; {readers}"
+    return (
+        f"{note}; the model is {listing.restriction}, but {readers}"
+        if listing.restriction
+        else note
+    )
+
+
+def _add(submission: Submission, files: dict[str, Path]) -> None:
+    """Add files to the submission's manifest. `files` maps their names there to their paths."""
+    assert submission.manifest is not None, "a submission with --file has a manifest"
+    manifest = Path(submission.manifest)
+    rows = json.loads(manifest.read_bytes())
+    for name, path in sorted(files.items()):
+        blob = hashes.hash_of(path)
+        rows.append((name, path.stat().st_size, blob, 0))
+        submission.cached_files[blob] = str(path)
+    manifest.write_text(json.dumps(rows, separators=(",", ":")), "ascii")
+    submission.needs.append(features.MODELS)
