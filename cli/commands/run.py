@@ -114,7 +114,9 @@ def _prepare(
     lacking = {
         name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
     }
-    choice = choose(Wanted(script, header, options, needed, lacking, (), False))
+    choice = choose(
+        Wanted(script, header, options, needed, lacking, (), False, conditional=found.conditional)
+    )
     if not choice.packages:
         return sys.executable, found
     import platformdirs

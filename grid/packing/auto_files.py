@@ -181,6 +181,8 @@ class FileCollector:
         if (
             # Python files are analysed more precisely by `path_literals`.
             path.endswith(".py")
+            # A project's manifest names its tests and its docs, and those name all the rest.
+            or (path.endswith("/pyproject.toml") and (self.module or self.code_folders))
             or not os.path.isfile(path)
             or os.path.getsize(path) > TEXT_BYTES_MAX
         ):
@@ -203,6 +205,7 @@ class FileCollector:
         if (
             text.startswith(("/", "~"))
             and not path.startswith(SYSTEMS)
+            and path != "/"
             and os.access(path, os.W_OK)
         ):
             self.absolute_folders[fixed_prefix(text)] = None

@@ -13,6 +13,10 @@ An import may be allowed to fail, as in a `try` that catches ImportError or unde
 `if TYPE_CHECKING`. Its module doesn't count as foreign, because a false error would block a valid
 script. Nor is the import path searched for it, unless the job depends on that path anyway. A script
 that runs without the path thus also runs on peers of earlier releases.
+
+Libraries import some packages only inside a function or under an `if`, for a rare feature or for
+another platform. Such an import in any module but the script is called conditional, and so are all
+imports of a module that only it leads to. A package is sought for it, but the job may go without.
 """
 
 from __future__ import annotations
@@ -67,6 +71,8 @@ class Imports:
     """All files of the local modules, without the script itself."""
     foreign: dict[str, str] = field(default_factory=dict)
     """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
+    conditional: set[str] = field(default_factory=set)
+    """The names in `foreign` that only conditional imports lead to."""
     mentioned: set[str] = field(default_factory=set)
     """The top-level names in all absolute imports, including those that are allowed to fail."""
     search: list[Path] = field(default_factory=list)
@@ -79,6 +85,7 @@ class Imports:
     """The folders that contain those places, in the order of the import path."""
     metadata: dict[str, str] = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
+    notes: list[str] = field(default_factory=list)
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
 
@@ -126,6 +133,8 @@ class _Walk:
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
         self._waiting: dict[str, str] = {}
+        # Conditional imports wait until all others have been followed.
+        self._conditional: dict[str, str] | None = {}
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
         # The script can run without these top-level modules. A name's value is True if the source
@@ -143,16 +152,21 @@ class _Walk:
         self._queue = [(script, tree, (module and module.package) or "")]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
-        while self._queue or self._waiting:
-            self._follow(strict=True)
-            waiting, self._waiting = self._waiting, {}
-            locations = self._path.locate(name.partition(".")[0] for name in waiting)
-            for name, where in waiting.items():
-                self._import(name, where, locations[name.partition(".")[0]])
+        self._follow_required()
+        required = {name.partition(".")[0] for name in found.foreign}
+        conditional, self._conditional = self._conditional or {}, None
+        for name, where in conditional.items():
+            self._import(name, where)
+        self._follow_required()
+        found.conditional = {name for name in found.foreign if name.split(".")[0] not in required}
         self._follow_optional()
         if self._uses_path or self._reads_metadata:
             folders = [*self._folders, *(place.parent for _, place in found.places)]
             found.metadata = metadata.files(self._path, [script, *found.files], folders)
+            if self._reads_metadata and (
+                note := metadata.lacking(self._path, found.files, found.metadata)
+            ):
+                found.notes.append(note)
             for name in metadata.entry_modules(found.metadata):
                 self._may_import(name)
             self._follow_optional()
@@ -167,17 +181,29 @@ class _Walk:
     def _uses_path(self) -> bool:
         return bool(self._found.places or self._collector.module)
 
+    def _follow_required(self) -> None:
+        while self._queue or self._waiting:
+            self._follow(strict=True)
+            waiting, self._waiting = self._waiting, {}
+            locations = self._path.locate(name.partition(".")[0] for name in waiting)
+            for name, where in waiting.items():
+                self._import(name, where, locations[name.partition(".")[0]])
+
     def _follow(self, strict: bool) -> None:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
         while self._queue:
             path, tree, package = self._queue.pop()
             shown = os.path.relpath(path, self._folders[0])
-            for name, line, guarded in _imports(tree, package):
+            is_script, unconditional = path == self._collector.script, {*tree.body}
+            for name, node, guarded in _imports(tree, package):
                 self._reads_metadata |= name in READS_METADATA
-                if strict and not guarded:
-                    self._import(name, f"{shown}:{line}")
-                else:
+                where = f"{shown}:{node.lineno}"
+                if guarded or not strict:
                     self._may_import(name)
+                elif is_script or node in unconditional or self._conditional is None:
+                    self._import(name, where)
+                else:
+                    self._conditional.setdefault(name, where)
             self._found.mentioned.update(_mentioned(tree) if strict else ())
             self._names(path, tree)
 
@@ -344,8 +370,8 @@ def _check_grid(folder: Path) -> None:
 # ---- reading imports ----
 
 
-def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int, bool]]:
-    """Yield the module name and line number of each import, and whether it is allowed to fail.
+def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bool]]:
+    """Yield the module name and statement of each import, and whether it is allowed to fail.
 
     Relative imports are resolved against `package`. They count as required even if the source
     catches their ImportError. Imports under `if TYPE_CHECKING` are left out.
@@ -354,10 +380,10 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, int, bool]]:
     while queue:
         node, guarded = queue.pop()
         if isinstance(node, ast.Import):
-            yield from ((alias.name, node.lineno, guarded) for alias in node.names)
+            yield from ((alias.name, node, guarded) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             may_fail = guarded and not node.level
-            yield from ((name, node.lineno, may_fail) for name in _from(node, package))
+            yield from ((name, node, may_fail) for name in _from(node, package))
         elif isinstance(node, ast.Try | ast.TryStar):
             catches = any(_catches_import_error(handler.type) for handler in node.handlers)
             queue += ((child, guarded or catches) for child in node.body)

@@ -43,7 +43,7 @@ __all__ = ["PackError", "Submission", "pack"]
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
-GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD")
+GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
 """Environment variables that each machine sets for itself, so the user needn't send them."""
 PREFIX_MIN = 3
 """The minimum length of a prefix of environment variable names. A string in the script, such as
@@ -148,9 +148,10 @@ def pack(
         collector.take_argument(word)
     needed = implied.requirements(code)
     wanted = Wanted(path, header, options, needed, found.foreign, found.mentioned)
+    wanted.conditional = found.conditional
     wanted.typed = collector.typed if module else ""
     shipment = pack_packages(wanted, staging, cache, peers_index)
-    notes = shipment.notes
+    notes = [*shipment.notes, *found.notes]
     words = dict.fromkeys(word.partition("=")[0] for word in args)
     check_misplaced([word for word in words if word in option_names], code, notes)
     inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]

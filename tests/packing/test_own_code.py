@@ -223,3 +223,33 @@ def test_module_that_cannot_run_is_explained(desk, name, message, hint):
         runnable.find(name)
     assert message in caught.value.message
     assert hint in caught.value.hint
+
+
+def test_dynamic_version_comes_from_a_source_distribution_or_is_missed_aloud(desk):
+    write(desk, "pyproject.toml", '[project]\nname = "lab-tool"\ndynamic = ["version"]\n')
+    write(desk, "src/labtool/__init__.py", "import importlib.metadata")
+    assert "lab-tool is not installed" in packed(desk, "import labtool").notes[0]
+    write(desk, "PKG-INFO", "Name: lab-tool\nVersion: 3.1\n")
+    submission = packed(desk, "import labtool")
+    assert ".grid/site/lab_tool-3.1.dist-info/METADATA" in generated(submission)
+    assert submission.notes == []
+
+
+def test_project_that_reads_its_manifest_does_not_send_all_that_it_names(desk):
+    write(desk, "pyproject.toml", PROJECT + '[tool.pytest]\ntestpaths = ["tests"]\n')
+    write(desk, "src/labtool/__init__.py", "open('pyproject.toml')")
+    write(desk, "tests/test_lab.py")
+    assert sent(packed(desk, "import labtool")) == ["pyproject.toml", "src/labtool/__init__.py"]
+
+
+def test_library_may_import_a_missing_package_for_a_feature_that_is_not_used(desk):
+    text = (
+        "import sys\nif sys.platform == 'win32':\n    import nowin\ndef plot():\n    import extra"
+    )
+    write(desk, "helper.py", text)
+    write(desk, "extra.py", "import noplot")
+    (note,) = packed(desk, "import helper").notes
+    assert "no package for" in note
+    assert all(name in note for name in ("nowin", "noplot"))
+    error = refused(desk, "import helper, extra")
+    assert "extra.py:1 imports noplot and nowin, which the job" in error.message

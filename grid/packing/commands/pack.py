@@ -73,7 +73,7 @@ def pack_command(
     merged, wanted, found = _python_needs(program, options, collector, specs)
     code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
-    notes += shipment.notes
+    notes += [*shipment.notes, *found.notes]
     template = None if items is None else Template(program.words)
     _collect(program, collector, template is not None)
     if code:
@@ -178,6 +178,7 @@ def _python_needs(
             )
     shown = Path(os.path.relpath(script))
     wanted = Wanted(shown, header, options, (), found.foreign, found.mentioned)
+    wanted.conditional = found.conditional
     return merged, wanted, found
 
 

@@ -40,6 +40,21 @@ def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -
     return found
 
 
+def lacking(path: ImportPath, code: Collection[Path], texts: dict[str, str]) -> str:
+    """Return a warning if `texts` lacks the script's project, although its code is sent, or ""."""
+    project = path.project
+    if project is None or not project.name or is_peergrid(project.root):
+        return ""
+    prefix = canonicalize_name(project.name).replace("-", "_") + "-"
+    is_sent = any(file.is_relative_to(project.root) for file in code)
+    if not is_sent or any(name.startswith(prefix) for name in texts):
+        return ""
+    return (
+        f"warning: {project.name} is not installed and its version is dynamic, so the job can't "
+        "look up its version or entry points: to install it, run uv sync or pip install -e ."
+    )
+
+
 def entry_modules(texts: dict[str, str]) -> list[str]:
     """Return the modules that the entry points in a result of `files` refer to."""
     return [
@@ -69,8 +84,10 @@ def _projects(
         yield from sorted(map(_described, own))
     if path.project is not None and has_code(path.project.root):
         table = path.project.pyproject.get("project")
-        if isinstance(table, dict) and "name" in table and "version" in table:
-            name, version = str(table["name"]), str(table["version"])
+        if isinstance(table, dict) and "name" in table:
+            # An unpacked source distribution has a dynamic version in its file PKG-INFO.
+            name = str(table["name"])
+            version = str(table.get("version") or _described(Distribution.at(path.project.root))[1])
             text = f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
             yield name, version, text, _entry_points(table)
 

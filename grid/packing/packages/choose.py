@@ -17,11 +17,12 @@ import contextlib
 import os
 import platform
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import series
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
 from grid.packing.packages import provided, settings, sources, wheels
@@ -49,6 +50,8 @@ class Wanted:
     """False if the job must run on this process's version of Python."""
     typed: str = ""
     """The script as it is given to `grid submit`, if that is not its path."""
+    conditional: Collection[str] = ()
+    """The part of `imported` that the job may never reach. It runs even if nothing provides it."""
 
 
 def declared_by(header: Header, options: Mapping[str, Sequence[str]]) -> list[str]:
@@ -107,9 +110,31 @@ class _Chooser:
         resolver.settings = settings.combined(self._project, header.tool.uv, self._script.parent)
         packages = self._add_named(self._pins()) if is_named else []
         absent = self._absent_from_named(packages)
-        if absent and not header.exists and (found := self._from_surroundings(absent)):
-            packages, absent = self._add_named(found, keep_all=True) if is_named else found, {}
+        for part in self._attempts(absent) if absent and not header.exists else ():
+            if part and (found := self._from_surroundings(part)):
+                packages = self._add_named(found, keep_all=True) if is_named else found
+                rest = {name: absent[name] for name in absent if name not in part}
+                absent = provided.missing(rest, {package.name for package in packages})
+                break
+        if absent and all(name in wanted.conditional for name in absent):
+            names = series(list(dict.fromkeys(name.partition(".")[0] for name in absent)))
+            self._notes.append(
+                f"the job gets no package for {names}, so it must not reach imports such as the "
+                f"one at {next(iter(absent.values()))}"
+            )
+            absent = {}
         return Choice(resolver, packages, self._notes, absent)
+
+    def _attempts(self, absent: dict[str, str]) -> Iterator[dict[str, str]]:
+        """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
+        yield absent
+        required = {name: absent[name] for name in absent if name not in self._wanted.conditional}
+        if required == absent:
+            return
+        if (environment := self._environment(required)) is not None:
+            yield {name: absent[name] for name in absent if environment.has(name)}
+        # A project's file gives all its packages, so one module is enough to choose that file.
+        yield from [required] if required else ({name: absent[name]} for name in absent)
 
     # ---- packages that the user has named ----
 
