@@ -486,6 +486,10 @@ class Replica:
         self.progress.unpark_all()
 
     def _snapshot(self) -> None:
+        # A snapshot lacks the leader's final description of the job, which only the event `Ended`
+        # has. The log of an ended job is about to be deleted anyway.
+        if self.job_state.outcome is not None:
+            return
         data = encode_state(self.job_state)
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
             log.warning(

@@ -7,6 +7,8 @@ import itertools
 import pytest
 import trio
 
+from grid.replication.raft.limits import LOG_BYTES_SNAPSHOT
+from grid.replication.state.events import Ended
 from grid.replication.state.snapshot import encode_state
 from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import output
@@ -197,6 +199,26 @@ async def test_a_disk_that_failed_is_read_anew_and_the_replica_goes_on(
         follower.disk.broken.clear()
         await world.say(replica, 1, b"b")
         await world.until(lambda: follower.shown.get(job) == {0: b"a", 1: b"b"}, 10)
+
+
+async def test_a_member_that_missed_the_end_gets_the_leaders_description(
+    peers: Peers, autojump_clock: object
+) -> None:
+    """The job's last event is the one that makes the log long enough for a snapshot."""
+    async with peers(3) as world:
+        job = await world.found()
+        host, replica = await world.led(job)
+        away = next(each for each in world.hosts if each is not host)
+        await world.kill(away.number)
+        replica.raft.log.trail_bytes_max = 0
+        data = b"x" * (60 << 10)
+        while replica.raft.log.bytes_after_snapshot + 2 * len(data) < LOG_BYTES_SNAPSHOT:
+            await world.say(replica, replica.job_state.output_length[1], data)
+        end = Ended(b"outcome", 2 * data)
+        await replica.committed(replica.propose([end]))
+        await world.start(away.number)
+        await world.until(lambda: job in away.final)
+        assert ("applied", b"", end) in away.said
 
 
 async def test_a_member_far_behind_gets_a_snapshot(peers: Peers, autojump_clock: object) -> None:
