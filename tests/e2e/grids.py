@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.p
 """The first line for a script that connects to several peers. It hides this environment's packages,
 because the peers would otherwise install all of them.
 """
+PROGRESS = re.compile(r"^(\d+ )?\w+ +(\d+ tasks? +in |[█░]).*\n", re.MULTILINE)
+"""Matches the lines that `grid submit` prints only if a stage (such as one `grid.map`) is slow."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +44,11 @@ class Done:
         """The command's stdout, parsed as JSON. The command must have succeeded."""
         assert self.status == 0, f"status {self.status}: {self.err}{self.out}"
         return json.loads(self.out)
+
+    @property
+    def said(self) -> str:
+        """The command's stderr without the progress lines, which depend on the machine's speed."""
+        return PROGRESS.sub("", self.err)
 
     @property
     def error(self) -> str:
@@ -262,6 +270,14 @@ class Pid:
     def lives(self) -> bool:
         """True if the process is still running and is not a zombie."""
         return _stat(self.number)[1:] == (self.started, True)
+
+    @property
+    def arguments(self) -> list[str]:
+        """The process's command line, which is empty once the process has ended."""
+        try:
+            return Path(f"/proc/{self.number}/cmdline").read_text(errors="replace").split("\0")[:-1]
+        except (FileNotFoundError, ProcessLookupError):
+            return []
 
     def send(self, number: signal.Signals) -> None:
         """Send a signal if the process is still running."""

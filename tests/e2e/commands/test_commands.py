@@ -31,7 +31,7 @@ def test_shell_script_gets_its_arguments_stdin_and_files(peer: Peer) -> None:
     peer.script("\r\n".join(lines) + "\r\n", "job.sh")
     done = peer("submit", "job.sh", "in put", "--json", stdin="piped\n")
     assert (done.status, done.out) == (3, "--json\n"), done.err
-    assert "\na\nb\njob.sh failed with exit status 3" in done.err
+    assert "\na\nb\njob.sh failed with exit status 3" in done.said
     assert (peer.folder / "out/copy").read_text() == "piped\ninput\n"
 
 
@@ -60,7 +60,7 @@ def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     assert (
         "err a\nerr b\tb\nerr c\nerr d\ngrid: 2 of 4 commands failed:\n"
         "  $'b\\tb': exit status 3\n  c: killed by signal 15 (Terminated)\n"
-    ) in done.err
+    ) in done.said
     assert peer.show("last")["name"].startswith("""sh -c 'echo "out $1";""")
 
 
@@ -133,7 +133,7 @@ def test_output_is_shown_while_the_command_runs_and_only_once(peer: Peer, tmp_pa
     command = peer.begin("submit", "--name", "waiting", "--", "sh", "-c", script)
     command.lines_until("stderr", "begun")
     (tmp_path / "go").touch()
-    assert command.finish().err.startswith("ended\nwaiting finished")
+    assert command.finish().said.startswith("ended\nwaiting finished")
     assert peer("logs", "waiting").err.startswith("begun\nended\n")
 
 
@@ -159,11 +159,10 @@ def test_processes_of_a_killed_task_end_while_the_job_runs_on(peer: Peer, tmp_pa
 
 
 def test_cancelled_job_ends_its_commands(peer: Peer) -> None:
-    job = peer("submit", "-d", "--", "sh", "-c", "setsid sleep 1000 & wait").out.strip()
+    job = peer("submit", "-d", "--", "sh", "-c", "setsid sleep 2000 & wait").out.strip()
 
     def sleeping() -> list:
-        found = [(pid, Path(f"/proc/{pid.number}/cmdline")) for pid in peer.processes()]
-        return [pid for pid, path in found if pid.lives and path.read_bytes().startswith(b"sleep")]
+        return [pid for pid in peer.processes() if pid.arguments == ["sleep", "2000"]]
 
     (pid,) = until(sleeping, "the command runs")
     assert peer("cancel", job).status == 0

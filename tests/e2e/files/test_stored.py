@@ -283,10 +283,10 @@ def copies(job: Watched, which: str) -> list[list[Path]]:
     ]
 
 
-def shuffled(peers: list[Peer]) -> Watched:
+def shuffled(peers: list[Peer], *options: str) -> Watched:
     """Return a job that has discarded its first map's files, and has two copies of its second's."""
     revive(peers)
-    job = submit(peers[0], peers, SHUFFLE)
+    job = submit(peers[0], peers, SHUFFLE, *options)
     job.gate.open(1)
     until(lambda: "made" in job.stdout(), "two stages are over")
     until(
@@ -327,7 +327,8 @@ def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
 
 @pytest.mark.long
 def test_all_holders_of_a_file_die(grid: Grid) -> None:
-    job = shuffled(grow(grid, 5))
+    # If three peers hold the file, their deaths also cost the job its majority.
+    job = shuffled(grow(grid, 5), "--alone-after", "1s")
     holders = [path.parents[2] for path in copies(job, "second")[1]]
     victims = [peer for peer in job.peers if peer.home in holders]
     for peer in victims:

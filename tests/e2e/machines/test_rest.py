@@ -50,7 +50,7 @@ def test_pause_ends_impure_tasks_and_their_programs_without_counting_a_failure(g
         assert peer("pause", "--json").json["rests_because"] == "paused"
     until(lambda: not any(pid.lives for pid in programs), "the tasks' programs end")
     gate.open()
-    assert "paused" in leader("explain", job).out
+    until(lambda: "paused" in leader("explain", job).out, "explain names the pause")
     assert helper("resume").status == 0
     runs(leader("wait", job), "")
     runs(leader("logs", job), "[(0, 0), (1, 0), (2, 0), (3, 0)]\n")

@@ -47,6 +47,7 @@ def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
         peers = grow(grid, REPLICAS)
         script = GATE + SCRIPT.format(count=count, part=part)
         job = submit(peers[0], peers, script, "--replicas", str(REPLICAS))
+        until(lambda: len(job.shown()["replicas"]) == REPLICAS, "all peers keep the job's log")
         shown = ""
         for death in range(DEATHS):
             job.gate.open(death)

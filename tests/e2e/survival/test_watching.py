@@ -18,10 +18,8 @@ pytestmark = pytest.mark.real
 
 COUNT = 120
 OUT = printed(COUNT)
-USUAL = re.compile(r"job [0-9a-f]{64}|(\d+ )?\w+ +(\d+ tasks +in |[█░]).*")
-"""Matches the lines that `grid submit` prints for a job that runs without incident. A slow stage
-(such as one `grid.map`) gets a progress line of its own.
-"""
+USUAL = re.compile(r"job [0-9a-f]{64}")
+"""Matches the line that `grid submit` prints for every job."""
 LINES_MAX = 3
 """The most extra lines on stderr. They say where the job moved, that it ended, and how to get its
 output.
@@ -32,7 +30,7 @@ SUM = sum(i * i for i in range(AT))
 
 def heard(done: Done) -> list[str]:
     """Return the lines on stderr that a job without incident would not have produced."""
-    return [line for line in done.err.splitlines() if not USUAL.fullmatch(line)]
+    return [line for line in done.said.splitlines() if not USUAL.fullmatch(line)]
 
 
 def quiet(done: Done, out: str) -> None:
@@ -85,7 +83,6 @@ def test_what_was_shown_before_a_death_is_shown_after_it(grid: Grid) -> None:
     job = submit(peers[0], peers, steady(COUNT))
     job.goes_on(2)
     before = job.stdout(peers[1])
-    assert before
     assert before
     job.kill(peers[0])
     job.leader()
