@@ -9,7 +9,7 @@
 # ///
 """Search Python's built-in documentation by meaning, with a sentence embedding model.
 
-    grid submit embeddings.py "How do I clean up after an error?"
+    grid submit embeddings.py "How do I catch an error?"
 
 The model is downloaded once, on the machine where you submit. The other machines get it from the
 grid and keep it for later jobs, so the job needs no network.
@@ -53,7 +53,7 @@ def embed(texts):
     return vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
 
 
-questions = sys.argv[1:] or ["How do I clean up after an error?", "How can I leave a loop early?"]
+questions = sys.argv[1:] or ["When is unused memory freed?", "Can a function be anonymous?"]
 paragraphs = {" ".join(part.split()) for text in topics.values() for part in text.split("\n\n")}
 # Texts of similar length share a batch, so that little work is spent on padding.
 texts = sorted((text for text in paragraphs if 100 < len(text) < 400), key=lambda t: (len(t), t))

@@ -41,8 +41,8 @@ def test_weights_are_downloaded_once_for_two_jobs(three_peers: ThreePeers, tmp_p
             if status.st_size > WEIGHTS_BYTES_MIN
         }
 
-    assert "break" in answer("How can I leave a loop early?")
+    assert "Lambda expressions" in answer("Can a function be anonymous?")
     first = copies()
     assert len(first) == 1 + len(peers)
-    assert "exception" in answer("How do I clean up after an error?")
+    assert "never explicitly destroyed" in answer("When is unused memory freed?")
     assert copies() == first

@@ -114,6 +114,11 @@ def test_paths_and_patterns_choose_files(server: Hub, endings: list[str], names:
     assert submission.needs == [features.MODELS]
 
 
+def test_submitters_cache_folder_does_not_replace_the_jobs(server: Hub) -> None:
+    env = {"HF_HOME": "/home/me/hf", "HF_HUB_CACHE": "/home/me/hub", "OTHER": "kept"}
+    assert submitted("hf://org/model", env=env).env == {"OTHER": "kept"}
+
+
 def test_only_chosen_files_are_downloaded_and_only_once(server: Hub) -> None:
     server.push("org/formats", FILES)
     Path("job.py").write_text(

@@ -132,3 +132,6 @@ def _add(submission: Submission, files: dict[str, Path]) -> None:
         submission.cached_files[blob] = str(path)
     manifest.write_text(json.dumps(rows, separators=(",", ":")), "ascii")
     submission.needs.append(features.MODELS)
+    # These name folders of this machine, and would hide the cache that each machine provides.
+    for name in ("HF_HOME", "HF_HUB_CACHE"):
+        submission.env.pop(name, None)
