@@ -144,8 +144,10 @@ class Borrower:
                 if not search.missing:
                     raise
                 detail = str(error).removeprefix(CANT_BUILD)
+                # The last of uv's chain of causes says why, such as "Connection refused".
+                cause = detail.rpartition("cause: ")[2] if error.is_unreachable else detail
                 raise EnvironmentFailed(
-                    f"{self._explain(search, detail)}\nThe index was tried: {detail}"
+                    f"{self._explain(search, detail)}\nThe index was tried: {cause}"
                 ) from None
         return found
 

@@ -35,7 +35,7 @@ class Settings:
         self.env = found.variables
         self._urls = [found.indexes.default, *found.indexes.extra]
         self._files: list[dict[str, Any]] = []
-        for path in uv_settings.files(self.env):
+        for path in indexes.uv_files(self.env):
             # uv itself reports a file that it can't parse.
             with suppress(OSError, ValueError):
                 self._files.append(tomllib.loads(path.read_text("utf-8")))
