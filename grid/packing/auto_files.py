@@ -52,6 +52,8 @@ SETTINGS = (".cfg", ".conf", ".ini", ".json", ".toml", ".yaml", ".yml")
 """The suffixes of configuration files, in which any word may be a file name. In other text files, a
 word counts only if it contains a dot or a slash.
 """
+MANIFESTS = ("/pyproject.toml", "/setup.cfg", "/tox.ini")
+"""The files that describe how a project is built and tested."""
 TEXT_BYTES_MAX = 1 << 18
 SYSTEMS = ("/dev", "/proc", "/sys")
 """Folders of the operating system that store no data. If a script writes to a folder by its
@@ -182,7 +184,7 @@ class FileCollector:
             # Python files are analysed more precisely by `path_literals`.
             path.endswith(".py")
             # A project's manifest names its tests and its docs, and those name all the rest.
-            or (path.endswith("/pyproject.toml") and (self.module or self.code_folders))
+            or (path.endswith(MANIFESTS) and (self.module or self.code_folders))
             or not os.path.isfile(path)
             or os.path.getsize(path) > TEXT_BYTES_MAX
         ):

@@ -109,19 +109,31 @@ def walk(
     path = ImportPath(
         collector.script, lambda top: bool(packages and top != own and candidates(top) & packages)
     )
+    kept: set[Path] = set()
     while True:
-        found = _Walk(collector, search, path).run(tree, module)
+        traversal = _Walk(collector, search, path, kept)
+        found = traversal.run(tree, module)
         if len(found.search) == len(search):
             return found
         # The source adds folders to sys.path. Modules that seemed foreign may be in those folders,
         # so the walk is repeated.
         search = found.search
+        # An addition by a file that may never run, such as setup.py, can't replace the import path.
+        kept.update(place for _, place in found.places if place.parent not in traversal.added)
 
 
 class _Walk:
-    """One traversal of the script's imports, with a fixed list of folders to search."""
+    """One traversal of the script's imports, with a fixed list of folders to search.
 
-    def __init__(self, collector: FileCollector, search: list[Path], path: ImportPath) -> None:
+    The places in `kept` count as found through the import path, even if they lie in those folders.
+    """
+
+    def __init__(
+        self, collector: FileCollector, search: list[Path], path: ImportPath, kept: Collection[Path]
+    ) -> None:
+        self.added: set[Path] = set()
+        """The folders that the script and the modules beside it add to `sys.path`."""
+        self._kept = kept
         self._collector = collector
         self._found = Imports(search=[*search])
         self._folders = search
@@ -129,6 +141,7 @@ class _Walk:
         self._path = path
         self._seen = {collector.script}
         self._taken: dict[Path, str] = {}
+        self._far_files: set[Path] = set()
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
@@ -205,7 +218,7 @@ class _Walk:
                 else:
                     self._conditional.setdefault(name, where)
             self._found.mentioned.update(_mentioned(tree) if strict else ())
-            self._names(path, tree)
+            self._names(path, tree, strict)
 
     def _import(self, name: str, where: str, location: Location | None = None) -> None:
         """Follow an import that must succeed. `location` is the import path's answer, if known."""
@@ -300,15 +313,16 @@ class _Walk:
         files = module_files(place.parent, place.name)
         self._found.files.update(files)
         self._later += [file for file in files if file.suffix == ".py"][:FOLLOWED_MAX]
-        if place.parent not in self._folders or place.name != top:
+        if place.parent not in self._folders or place.name != top or place in self._kept:
             self._found.places[top, place] = None
+            self._far_files.update(files)
             self._collector.code_folders[place.parent] = None
             # The project of a `src` folder has the data files that its code names.
             above = place.parent.parent
             if any(os.path.isfile(above / mark) for mark in ("pyproject.toml", "setup.py")):
                 self._collector.code_folders[above] = None
 
-    def _names(self, path: Path, tree: ast.Module) -> None:
+    def _names(self, path: Path, tree: ast.Module, strict: bool) -> None:
         """Search a module's strings for paths, additions to `sys.path` and module names, and follow
         them.
         """
@@ -317,6 +331,8 @@ class _Walk:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))
             if folder.is_dir() and folder not in self._found.search:
                 self._found.search.append(folder)
+            if strict and not self._collector.module and path not in self._far_files:
+                self.added.add(folder)
         for text in named.modules:
             match = MODULE.match(text)
             if (

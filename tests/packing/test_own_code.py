@@ -253,3 +253,10 @@ def test_library_may_import_a_missing_package_for_a_feature_that_is_not_used(des
     assert all(name in note for name in ("nowin", "noplot"))
     error = refused(desk, "import helper, extra")
     assert "extra.py:1 imports noplot and nowin, which the job" in error.message
+
+
+def test_folder_stays_on_the_path_although_a_file_that_never_runs_would_add_it(desk):
+    write(desk, "pyproject.toml", PROJECT)
+    write(desk, "setup.py", "import sys\nsys.path.insert(0, 'src')")
+    write(desk, "src/labtool/__init__.py", "SKIPPED = 'setup.py'")
+    assert walked(desk, "import labtool").path == [desk / "src"]
