@@ -171,11 +171,14 @@ class _Walk:
         for name, where in conditional.items():
             self._import(name, where)
         self._follow_required()
+        if self._uses_path and self._reads_metadata:
+            for name, where in metadata.plugins(self._path, self._metadata()).items():
+                self._import(name, where)
+            self._follow_required()
         found.conditional = {name for name in found.foreign if name.split(".")[0] not in required}
         self._follow_optional()
         if self._uses_path or self._reads_metadata:
-            folders = [*self._folders, *(place.parent for _, place in found.places)]
-            found.metadata = metadata.files(self._path, [script, *found.files], folders)
+            found.metadata = self._metadata()
             if self._reads_metadata and (
                 note := metadata.lacking(self._path, found.files, found.metadata)
             ):
@@ -193,6 +196,10 @@ class _Walk:
     @property
     def _uses_path(self) -> bool:
         return bool(self._found.places or self._collector.module)
+
+    def _metadata(self) -> dict[str, str]:
+        folders = [*self._folders, *(place.parent for _, place in self._found.places)]
+        return metadata.files(self._path, [self._collector.script, *self._found.files], folders)
 
     def _follow_required(self) -> None:
         while self._queue or self._waiting:

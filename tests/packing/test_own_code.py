@@ -260,3 +260,13 @@ def test_folder_stays_on_the_path_although_a_file_that_never_runs_would_add_it(d
     write(desk, "setup.py", "import sys\nsys.path.insert(0, 'src')")
     write(desk, "src/labtool/__init__.py", "SKIPPED = 'setup.py'")
     assert walked(desk, "import labtool").path == [desk / "src"]
+
+
+def test_plugins_of_a_project_and_of_its_dependencies_get_their_packages(desk, site):
+    write(desk, "src/labtool/__init__.py", "import importlib.metadata")
+    write(desk, "src/labtool/plugin.py", "import engine")
+    install_editable(site, desk, "Requires-Dist: lab-more>1\nRequires-Dist: rare; extra == 'x'\n")
+    for name, module in (("lab_more", "more"), ("rare", "rare")):
+        points = f"[console_scripts]\nrun = runner:main\n[lab.plugins]\none = {module}:load\n"
+        write(site, f"{name}-2.dist-info/entry_points.txt", points)
+    assert walked(desk, "import labtool").conditional == {"engine", "more"}

@@ -19,6 +19,11 @@ from grid.api.pickling.module_origin import editable_root
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
 
 ENTRY_POINTS: Final = "entry_points.txt"
+ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
+PROGRAMS: Final = re.compile(r"(?ms)^\[(?:console|gui)_scripts\].*?(?=^\[|\Z)")
+"""Matches the groups of entry points that become programs."""
+REQUIRED: Final = re.compile(r"(?m)^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)")
+"""Matches the name of a dependency that is not optional."""
 CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@")
 """Matches the user and password in a URL, such as that of a dependency."""
 
@@ -61,8 +66,28 @@ def entry_modules(texts: dict[str, str]) -> list[str]:
         module
         for name, text in texts.items()
         if name.endswith(ENTRY_POINTS)
-        for module in re.findall(r"(?m)^[^\[=\n]+=\s*([\w.]+)", text)
+        for module in ENTRY_MODULE.findall(text)
     ]
+
+
+def plugins(path: ImportPath, texts: dict[str, str]) -> dict[str, str]:
+    """Return the modules that the projects in a result of `files` may load as plugins.
+
+    These are the entry points, other than programs, of the projects and of their installed
+    dependencies. No import statement names them. Each is mapped to the name of its package.
+    """
+    points = {
+        name.partition("-")[0]: text for name, text in texts.items() if name.endswith(ENTRY_POINTS)
+    }
+    sites = [site for environment in path.environments for site in environment.sites]
+    for name in REQUIRED.findall("\n".join(texts.values())):
+        for distribution in distributions(name=name, path=sites):
+            points.setdefault(name, distribution.read_text(ENTRY_POINTS) or "")
+    return {
+        module: f"{name}'s {ENTRY_POINTS}"
+        for name, text in points.items()
+        for module in ENTRY_MODULE.findall(PROGRAMS.sub("", text))
+    }
 
 
 def _projects(
