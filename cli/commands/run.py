@@ -114,9 +114,9 @@ def _prepare(
     lacking = {
         name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
     }
-    choice = choose(
-        Wanted(script, header, options, needed, lacking, (), False, conditional=found.conditional)
-    )
+    wanted = Wanted(script, header, options, needed, lacking, any_python=False)
+    wanted.conditional, wanted.eager = found.conditional, found.eager
+    choice = choose(wanted)
     if not choice.packages:
         return sys.executable, found
     import platformdirs

@@ -12,6 +12,8 @@ always give the same archive, byte for byte.
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import tarfile
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -23,6 +25,8 @@ BYTES_MAX = 64 << 20
 """The maximum total size of the files in an archive. The limit exists because every machine must
 unpack the archive before its first task. Larger data is sent as input files (see `inputs.py`).
 """
+_HEADER = re.compile(r"# /// script\r?\n(#.*\n)*?# ///\r?(?=\n|\Z)")
+_URL = re.compile(r"""(?<=://)[^\s"']+""")
 
 
 class FolderSnapshot:
@@ -59,6 +63,20 @@ class FolderSnapshot:
     def name(self, path: Path) -> str:
         """Return the name that the absolute `path` has in the archive."""
         return "" if path == self._root else path.relative_to(self._root).as_posix()
+
+    def hide_header_urls(self, script: Path, staging: Path) -> None:
+        """Pack the script without the URLs in its header, which may contain passwords.
+
+        Only the submitter needs them, whereas every member can read the archive.
+        """
+        # Latin-1 keeps every byte as it is.
+        text = script.read_bytes().decode("latin-1") if script in self.files else ""
+        header = _HEADER.search(text)
+        if header and _URL.search(header[0]):
+            copy = self.substitutes[self.name(script)] = staging / "script"
+            hidden = text[: header.start()] + _URL.sub("...", header[0]) + text[header.end() :]
+            copy.write_bytes(hidden.encode("latin-1"))
+            shutil.copystat(script, copy)
 
     def write(self, path: Path) -> None:
         """Write the archive to `path`. Raises PackError if a file can't be packed."""

@@ -73,6 +73,8 @@ class Imports:
     """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
     conditional: set[str] = field(default_factory=set)
     """The names in `foreign` that only conditional imports lead to."""
+    eager: set[str] = field(default_factory=set)
+    """The names in imports that lie outside of any function or other block, and so surely run."""
     mentioned: set[str] = field(default_factory=set)
     """The top-level names in all absolute imports, including those that are allowed to fail."""
     search: list[Path] = field(default_factory=list)
@@ -218,6 +220,8 @@ class _Walk:
             for name, node, guarded in _imports(tree, package):
                 self._reads_metadata |= name in READS_METADATA
                 where = f"{shown}:{node.lineno}"
+                if strict and node in unconditional and self._conditional is not None:
+                    self._found.eager.add(name)
                 if guarded or not strict:
                     self._may_import(name)
                 elif is_script or node in unconditional or self._conditional is None:

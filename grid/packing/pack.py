@@ -148,7 +148,7 @@ def pack(
         collector.take_argument(word)
     needed = implied.requirements(code)
     wanted = Wanted(path, header, options, needed, found.foreign, found.mentioned)
-    wanted.conditional = found.conditional
+    wanted.conditional, wanted.eager = found.conditional, found.eager
     wanted.typed = collector.typed if module else ""
     shipment = pack_packages(wanted, staging, cache, peers_index)
     notes = [*shipment.notes, *found.notes]
@@ -192,6 +192,7 @@ def pack(
         )
     snapshot = _snapshot(collector, code, placed, notes)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
+    snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / "code.tar")
     staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
     return Submission(

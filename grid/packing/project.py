@@ -8,9 +8,12 @@ of the script.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import sys
 import tomllib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -38,9 +41,29 @@ class Project:
         return Project(folder, files, self.owners) if files else None
 
     @property
+    def outwards(self) -> list[Project]:
+        """This project and those around it, the nearest first.
+
+        A folder of scripts may have its own `requirements.txt`, and yet belong to a larger project.
+        """
+        return [*filter(None, map(self.at, _upwards(self.root)))]
+
+    @property
     def pyproject(self) -> dict[str, Any]:
-        """The contents of `pyproject.toml`, or {} if there is none. Raises PackError."""
-        return read_toml(self.root / PYPROJECT) if PYPROJECT in self.files else {}
+        """The contents of `pyproject.toml`, or {} if there is none.
+
+        An invalid file raises PackError only if it has settings of uv, which may name a private
+        index. Otherwise it needn't stop a script that takes nothing from the project.
+        """
+        if PYPROJECT not in self.files:
+            return {}
+        try:
+            return read_toml(self.root / PYPROJECT)
+        except PackError:
+            with contextlib.suppress(OSError):
+                if b"tool.uv" not in (self.root / PYPROJECT).read_bytes():
+                    return {}
+            raise
 
     @property
     def name(self) -> str:
@@ -74,20 +97,15 @@ def find(script: Path) -> Project | None:
     """
     folder = script.absolute().parent.resolve()
     trusted = Project(folder, frozenset(), frozenset({0, os.getuid(), _owner(script) or 0}))
-    for start in (folder, Path.cwd()):
-        for folder in (start, *start.parents):
-            if project := trusted.at(folder):
-                return project
-            if os.path.exists(folder / ".git"):
-                break
-    return None
+    folders = (*_upwards(folder), *_upwards(Path.cwd()))
+    return next(filter(None, map(trusted.at, folders)), None)
 
 
 def environments(project: Project | None) -> list[PythonEnvironment]:
     """Return the environments in which the user may run a script, the most likely one first.
 
-    These are the activated environment, the project's `.venv`, and the environment that peergrid
-    itself runs in.
+    These are the activated environment, the nearest `.venv` at or above the project or the working
+    folder, and the environment that peergrid itself runs in.
     """
     own = PythonEnvironment(
         Path(sys.prefix),
@@ -101,8 +119,9 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
         # If the activated environment has its own `grid`, then either we are that program, or the
         # user has passed it over on purpose by typing the path of another.
         prefixes.append(own.prefix if os.path.exists(f"{active}/bin/grid") else Path(active))
-    if project is not None and _owner(project.root / ".venv") in project.owners:
-        prefixes.append(project.root / ".venv")
+    owners = project.owners if project else {0, os.getuid()}
+    near = (folder / ".venv" for folder in _upwards(project.root if project else Path.cwd()))
+    prefixes += [prefix for prefix in near if _owner(prefix) in owners][:1]
     found = (
         own if prefix.resolve() == own.prefix.resolve() else _environment(prefix)
         for prefix in (*prefixes, own.prefix)
@@ -123,11 +142,27 @@ def read_toml(path: Path) -> dict[str, Any]:
 def _environment(prefix: Path) -> PythonEnvironment | None:
     """Describe the environment in the folder `prefix`, or return None if it has no Python."""
     # conda adds the link "python3.1" beside "python3.11".
-    sites = sorted({site.resolve() for site in prefix.glob("lib/python3.*/site-packages")})
+    sites = sorted({site.resolve() for site in prefix.glob("lib/python3.*/site-packages")})[-1:]
     if not sites or not (prefix / "bin/python").exists():
         return None
     version = sites[-1].parent.name.removeprefix("python").rstrip("t")
-    return PythonEnvironment(prefix, prefix / "bin/python", version, (str(sites[-1]),))
+    with contextlib.suppress(OSError, ValueError):
+        text = (prefix / "pyvenv.cfg").read_text("utf-8")
+        config = dict(re.findall(r"(?m)^([\w-]+) *= *(.*\S)", text))
+        if config.get("include-system-site-packages") == "true":
+            base = Path(config.get("home", "")).parent
+            for folder in (Path.home() / ".local", base / "local", base):
+                sites += sorted(folder.glob(f"lib/python{version}/*-packages"))
+            sites += base.glob("lib/python3/dist-packages")
+    return PythonEnvironment(prefix, prefix / "bin/python", version, tuple(map(str, sites)))
+
+
+def _upwards(start: Path) -> Iterator[Path]:
+    """Yield a folder and those above it, up to the root of its Git repository."""
+    for folder in (start, *start.parents):
+        yield folder
+        if os.path.exists(folder / ".git"):
+            return
 
 
 def _owner(path: Path) -> int | None:

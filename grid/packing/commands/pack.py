@@ -122,6 +122,8 @@ def pack_command(
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
     needs = job_path.add(snapshot, collector, found, staging)
+    if program.is_python:
+        snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / "code.tar")
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
@@ -178,7 +180,7 @@ def _python_needs(
             )
     shown = Path(os.path.relpath(script))
     wanted = Wanted(shown, header, options, (), found.foreign, found.mentioned)
-    wanted.conditional = found.conditional
+    wanted.conditional, wanted.eager = found.conditional, found.eager
     return merged, wanted, found
 
 

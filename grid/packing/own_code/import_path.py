@@ -204,7 +204,7 @@ def _in_layout(project: Project, variable: list[Path], names: list[str]) -> dict
     pyproject, root = project.pyproject, project.root
     if not ("project" in pyproject or "build-system" in pyproject or _has(root, "setup.py")):
         return {}
-    if is_peergrid(root) or _compiles(root):
+    if is_peergrid(root) or compiles(root):
         return {}
     table = pyproject.get("project")
     required = table.get("dependencies") if isinstance(table, dict) else None
@@ -225,7 +225,7 @@ def _in_layout(project: Project, variable: list[Path], names: list[str]) -> dict
     return found
 
 
-def _compiles(root: Path) -> bool:
+def compiles(root: Path) -> bool:
     """Return whether installing a project compiles code. Its source alone is then not enough."""
     return _has(root, *COMPILERS) or any(
         re.search(rb"\bext[_-]modules\b", (root / name).read_bytes())

@@ -17,14 +17,20 @@ import contextlib
 import os
 import platform
 import re
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
+from typing import Any
+
+from packaging.requirements import Requirement
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.ipc.script_header import Header
 from grid.packing import project as projects
+from grid.packing.own_code.import_path import compiles
 from grid.packing.packages import provided, settings, sources, wheels
 from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import OWN_NAME, Package
@@ -52,6 +58,8 @@ class Wanted:
     """The script as it is given to `grid submit`, if that is not its path."""
     conditional: Collection[str] = ()
     """The part of `imported` that the job may never reach. It runs even if nothing provides it."""
+    eager: Collection[str] = ()
+    """The modules that the job imports for certain, as soon as it starts."""
 
 
 def declared_by(header: Header, options: Mapping[str, Sequence[str]]) -> list[str]:
@@ -68,6 +76,8 @@ class Choice:
     notes: list[str] = field(default_factory=list)
     absent: dict[str, str] = field(default_factory=dict)
     """The part of `Wanted.imported` that nothing provides."""
+    private: Collection[str] = ()
+    """The packages that would provide `absent` modules, but that the default index doesn't have."""
 
 
 def choose(wanted: Wanted, cache: Path | None = None) -> Choice:
@@ -88,6 +98,8 @@ class _Chooser:
             *_requirements(in_header, self._script.parent),
             *_requirements(wanted.options.get("with") or (), Path.cwd()),
         ]
+        # These requirements say more than a name.
+        self._specified = {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
         self._files = [Path(file).absolute() for file in wanted.options.get("requirements") or ()]
         self._notes: list[str] = []
         self._project = projects.find(self._script)
@@ -107,23 +119,27 @@ class _Chooser:
         is_named = self._declared or wanted.implied or self._files
         if not is_named and not wanted.imported:
             return Choice(resolver)
-        resolver.settings = settings.combined(self._project, header.tool.uv, self._script.parent)
+        resolver.settings = self._settings()
         packages = self._add_named(self._pins()) if is_named else []
-        absent = self._absent_from_named(packages)
-        for part in self._attempts(absent) if absent and not header.exists else ():
-            if part and (found := self._from_surroundings(part)):
+        absent, is_certain = self._absent_from_named(packages)
+        # If the job may well run as it is, only an import that is sure to fail adds packages.
+        may_run = not is_certain and absent.keys().isdisjoint(wanted.eager)
+        for part in self._attempts(absent) if absent and not header.exists and not may_run else ():
+            if part and (found := self._from_surroundings(part, is_certain)):
                 packages = self._add_named(found, keep_all=True) if is_named else found
                 rest = {name: absent[name] for name in absent if name not in part}
                 absent = provided.missing(rest, {package.name for package in packages})
                 break
-        if absent and all(name in wanted.conditional for name in absent):
+        if absent and (may_run or all(name in wanted.conditional for name in absent)):
             names = series(list(dict.fromkeys(name.partition(".")[0] for name in absent)))
             self._notes.append(
                 f"the job gets no package for {names}, so it must not reach imports such as the "
                 f"one at {next(iter(absent.values()))}"
             )
             absent = {}
-        return Choice(resolver, packages, self._notes, absent)
+        if not absent or not is_certain:
+            return Choice(resolver, packages, self._notes)
+        return Choice(resolver, packages, self._notes, absent, self._private_among(absent))
 
     def _attempts(self, absent: dict[str, str]) -> Iterator[dict[str, str]]:
         """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
@@ -136,6 +152,25 @@ class _Chooser:
         # A project's file gives all its packages, so one module is enough to choose that file.
         yield from [required] if required else ({name: absent[name]} for name in absent)
 
+    def _settings(self) -> dict[str, Any]:
+        header = self._wanted.header
+        table = header.tool.uv if header.exists else None
+        found = settings.combined(self._project, table, self._script.parent)
+        # A version that the user asks for beats the project's limits.
+        for name in settings.LIMITS if table is None else ():
+            if isinstance(limits := found.get(name), list):
+                found[name] = [each for each in limits if name_of(str(each)) not in self._specified]
+        return found
+
+    def _private_among(self, absent: Collection[str]) -> set[str]:
+        """Return the packages of these modules that the user doesn't get from the index."""
+        names = set().union(*map(provided.candidates, absent))
+        found = names & settings.sources_of(self._project).keys()
+        for environment in filter(_is_chosen, self._environments):
+            owners = set().union(*map(environment.owners, absent))
+            found |= {each.name for each in environment.private(owners, self._resolver)}
+        return found
+
     # ---- packages that the user has named ----
 
     def _pins(self) -> list[Package]:
@@ -143,9 +178,10 @@ class _Chooser:
         if self._wanted.header.exists:
             return sources.of_script(self._script, self._resolver)
         names = {*map(name_of, (*self._declared, *self._wanted.implied))}
-        environment = self._environment(self._wanted.imported) if self._project else None
+        environment = self._environment(self._wanted.imported)
         pins: dict[str, list[Package]] = {}
-        for source in self._sources(environment):
+        locked: set[str] = set()
+        for source in self._sources(environment, names):
             try:
                 found = source.read()
             except PackError:
@@ -155,12 +191,56 @@ class _Chooser:
                     raise
                 continue
             known = {*pins}
+            locked |= {package.name for package in found if source.is_lock} - known
             for package in found:
                 if package.name not in known:
                     pins.setdefault(package.name, []).append(package)
             if names <= pins.keys():
                 break
+        pins |= {each.name: [each] for each in self._installed_privately(pins, locked)}
+        # A package without a suitable pin still comes from where the project would get it.
+        elsewhere = settings.sources_of(self._project)
+        for name in [name for name in pins if elsewhere.get(name)]:
+            if not any(self._allows(name, pin.version) for pin in pins[name]):
+                del pins[name]
+        direct = {name_of(text) for text in self._declared if "@" in text}
+        self._resolver.settings = {
+            **self._resolver.settings,
+            "sources": {
+                name: entries
+                for name, entries in elsewhere.items()
+                if entries and name in names - direct and name not in pins
+            },
+        }
         return [package for versions in pins.values() for package in versions]
+
+    def _installed_privately(
+        self, pins: Mapping[str, list[Package]], locked: Collection[str]
+    ) -> list[Package]:
+        """Return the named packages that the user has installed from elsewhere than the index.
+
+        Their dependencies of that kind are included. A package is left out if a lock says where it
+        comes from, or if the user or the project asks for another version.
+        """
+        for environment in filter(_is_chosen, self._environments):
+            versions = {each.name: each.version for each in environment.versions()}
+            names = {
+                name
+                for name in map(name_of, self._declared)
+                if name in versions
+                and name not in locked
+                and self._allows(name, versions[name])
+                and all(pin.version == versions[name] for pin in pins.get(name, ())[-1:])
+            }
+            if own := environment.private(names, self._resolver):
+                needed = environment.needed_by([package.name for package in own])
+                return environment.private(needed - {*locked}, self._resolver)
+        return []
+
+    def _allows(self, name: str, version: str) -> bool:
+        """Return whether the named requirements accept a version, which is "" if it's unknown."""
+        named = (Requirement(text) for text in self._declared if name_of(text) == name)
+        return all(not each.url and (not version or version in each.specifier) for each in named)
 
     def _add_named(self, pins: Sequence[Package], keep_all: bool = False) -> list[Package]:
         """Return the named packages and their dependencies, preferring the versions in `pins`.
@@ -193,37 +273,69 @@ class _Chooser:
         names = {package.name for package in found}
         return [*chosen, *(each for each in pins if keep_all and each.name not in names)]
 
-    def _absent_from_named(self, packages: Sequence[Package]) -> dict[str, str]:
+    def _absent_from_named(self, packages: Sequence[Package]) -> tuple[dict[str, str], bool]:
+        """Return the imports that the named packages lack, and whether that is an error.
+
+        It is none if a named package matches no import. Such a package may provide the module in a
+        way that not even its files show.
+        """
         imported = self._wanted.imported
         declared = {*map(name_of, self._declared)}
         absent = provided.missing(imported, {*declared, *(each.name for each in packages)})
         # A path or URL has the name "", which matches no import.
-        if provided.has_unexplained(imported, declared):
-            return {}
-        return self._absent_from(packages, absent) if self._files else absent
+        is_certain = not provided.has_unexplained(imported, declared)
+        if not is_certain and (
+            self._wanted.header.exists or not (self._project or self._environment(absent))
+        ):
+            return {}, False
+        try:
+            return self._absent_from(packages, absent), is_certain
+        except PackError:
+            return (absent if is_certain and not self._files else {}), is_certain
 
     # ---- packages from the project or the environment ----
 
-    def _from_surroundings(self, absent: Mapping[str, str]) -> list[Package]:
+    def _from_surroundings(self, absent: Mapping[str, str], is_certain: bool) -> list[Package]:
         """Return packages that provide the `absent` modules, or [] if none are found."""
+        before = self._resolver.python, self._resolver.interpreter, [*self._notes]
+        try:
+            if found := self._search_surroundings(absent):
+                return found
+        except PackError:
+            if is_certain:
+                raise
+        self._resolver.python, self._resolver.interpreter, self._notes = before
+        return []
+
+    def _search_surroundings(self, absent: Mapping[str, str]) -> list[Package]:
         environment = self._environment(absent)
         self._choose_python(environment)
+        imported = set().union(*map(provided.candidates, absent))
         failure: PackError | None = None
-        for source in self._sources(environment):
+        # An environment shows which of the project's extras the user has chosen.
+        for source in self._sources(environment, imported if environment is None else ()):
             try:
                 found = source.read()
             except PackError as error:
                 failure = failure or error
                 continue
-            if self._absent_from(found, absent, environment):
-                continue
             # The project's own code travels as source files, unless it has to be built.
             assert self._project is not None
-            root, imported = self._project.root, set().union(*map(provided.candidates, absent))
-            found = [each for each in found if each.folder != root or each.name in imported]
+            root = sources.declaring(self._project).root
+            found = [
+                each
+                for each in found
+                if each.folder != root or each.name in imported or compiles(root)
+            ]
+            # A package that can't be built here may yet provide the module.
+            with contextlib.suppress(PackError):
+                if self._absent_from(found, absent, environment):
+                    continue
             if environment is not None and not source.is_lock:
                 found = self._without_namesakes(found, environment)
             self._notes.append(f"packages come from {os.path.relpath(source.path)}")
+            if environment is not None and _is_chosen(environment):
+                self._compare(found, environment)
             return found
         if environment is not None:
             return self._from_environment(environment, absent, failure)
@@ -238,14 +350,23 @@ class _Chooser:
             raise environment.not_on_index(sorted(unowned))
         modules = (*self._wanted.imported, *self._wanted.optional)
         names = environment.needed_by(set().union(*map(environment.owners, modules)))
-        # A requirement that says more than a name replaces the installed package.
-        names -= {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
-        found = environment.packages(names, self._resolver)
+        found = environment.packages(names - self._specified, self._resolver)
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
             + (f", because {failure.message}" if failure else "")
         )
         return found
+
+    def _compare(self, found: Sequence[Package], environment: Installed) -> None:
+        """Add a warning for each imported package that `python` would run in another version."""
+        owners = set().union(*map(environment.owners, self._wanted.imported)) - self._specified
+        for installed in environment.versions():
+            versions = [each.version for each in found if each.name == installed.name]
+            if installed.name in owners and any(versions) and installed.version not in versions:
+                self._notes.append(
+                    f"warning: the job gets {installed.name} {versions[-1]}, "
+                    f"but {environment.environment.prefix} has {installed.version}"
+                )
 
     def _without_namesakes(self, found: list[Package], environment: Installed) -> list[Package]:
         """Replace public packages by installed ones that only share their names.
@@ -263,29 +384,34 @@ class _Chooser:
         absent: Mapping[str, str],
         environment: Installed | None = None,
     ) -> dict[str, str]:
-        """Return the modules in `absent` that `packages` lack. If names don't tell, files do."""
+        """Return the modules in `absent` that `packages` lack. If names don't tell, files do.
+
+        Raises PackError if those files can't be fetched.
+        """
         names = {package.name for package in packages}
         if environment is not None:
             return {name: absent[name] for name in absent if not environment.owners(name) & names}
         absent = provided.missing(absent, names)
         if not absent:
             return {}
-        with contextlib.suppress(PackError):
-            folders = wheels.unpacked(self._resolver, packages).values()
-            modules = set().union(*map(provided.modules_in, folders))
-            return {name: absent[name] for name in absent if name.partition(".")[0] not in modules}
-        return {}
+        folders = wheels.unpacked(self._resolver, packages).values()
+        modules = set().union(*map(provided.modules_in, folders))
+        return {name: absent[name] for name in absent if name.partition(".")[0] not in modules}
 
-    def _sources(self, environment: Installed | None) -> list[Source]:
-        preferred = environment.versions() if environment is not None else []
+    def _sources(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
         if self._project is None:
             return []
-        return list(sources.of_project(self._project, self._resolver, preferred))
+        preferred = environment.versions() if environment is not None else []
+        return list(sources.of_project(self._project, self._resolver, preferred, names))
+
+    @cached_property
+    def _environments(self) -> list[Installed]:
+        """The user's environments, the most likely one first."""
+        return [*map(Installed, projects.environments(self._project))]
 
     def _environment(self, modules: Collection[str]) -> Installed | None:
         """Return the first of the user's environments that has all of these modules."""
-        found = map(Installed, projects.environments(self._project))
-        return next((each for each in found if all(map(each.has, modules))), None)
+        return next((each for each in self._environments if all(map(each.has, modules))), None)
 
     def _choose_python(self, installed: Installed | None) -> None:
         """Give the job the Python of the user's environment, or else the project's."""
@@ -304,6 +430,13 @@ class _Chooser:
             resolver.python, resolver.interpreter = found
         if resolver.python != before:
             self._notes.append(f"the job runs on Python {resolver.python}")
+
+
+def _is_chosen(installed: Installed) -> bool:
+    """Return whether the user works in an environment, which is not just peergrid's own."""
+    prefix = installed.environment.prefix
+    active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
+    return str(prefix) != sys.prefix or sys.prefix in active
 
 
 def _requirements(texts: Sequence[str], folder: Path) -> list[str]:

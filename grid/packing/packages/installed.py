@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import contextlib
 import filecmp
+import hashlib
 import json
+import os
 import re
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -62,7 +64,11 @@ class Installed:
     def owners(self, module: str) -> set[str]:
         """Return the names of the packages that provide a module, given by its dotted name."""
         top = module.partition(".")[0]
-        return {name for name, modules in self._modules.items() if top in modules}
+        found = {name for name, modules in self._modules.items() if top in modules}
+        # Several packages may share a namespace, such as `google`.
+        path = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
+        files = {name: self.distributions[name].read_text("RECORD") or "" for name in found}
+        return {name for name in found if path.search(files[name])} or found
 
     def has(self, module: str) -> bool:
         """Return whether a module is installed, even if no package lists it as its own."""
@@ -116,10 +122,27 @@ class Installed:
         return [*public.values(), *(self._own(name, resolver) for name in others)]
 
     def private(self, names: Collection[str], resolver: Resolver) -> list[Package]:
-        """Return those of the named packages that pip or uv has installed from elsewhere."""
-        names = [name for name in names if name in self.distributions and self._is_from_wheel(name)]
-        public = self._on_index(names, resolver)
-        return [self._own(name, resolver) for name in sorted({*names} - public.keys())]
+        """Return those of the named packages that pip or uv has installed from elsewhere.
+
+        Comparing a large package takes seconds, so the cache remembers those that are public.
+        """
+        marks = {
+            name: resolver.cache / f"{self._identity(name, resolver)}.txt"
+            for name in names
+            if name in self.distributions and self._is_from_wheel(name)
+        }
+        unknown = [name for name in marks if not os.path.exists(marks[name])]
+        public = self._on_index(unknown, resolver)
+        with contextlib.suppress(OSError):
+            for name in public:
+                marks[name].touch()
+        return [self._own(name, resolver) for name in sorted({*unknown} - public.keys())]
+
+    def _identity(self, name: str, resolver: Resolver) -> str:
+        """Return a hash of a package's installed files and of the settings of the indexes."""
+        record = self.distributions[name].read_text("RECORD")
+        key = repr((record, self.environment.prefix, resolver.settings, resolver.machine))
+        return hashlib.sha256(os.fsencode(key)).hexdigest()[:32]
 
     def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
         """Return those of the named packages that the index has with the same files, by name."""
@@ -210,5 +233,5 @@ class Installed:
             and not WRITTEN_BY_INSTALLERS.fullmatch(file.as_posix())
             and (path := Path(str(file.locate()))).is_file()
         }
-        wheel = wheels.zipped(files, resolver.cache.with_name("wheels"))
+        wheel = wheels.zipped(files, resolver)
         return Package({"name": name, "version": each.version}, wheel)

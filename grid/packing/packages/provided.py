@@ -135,11 +135,16 @@ def modules_among(paths: Iterable[str]) -> set[str]:
     }
 
 
-def undeclared(script: str, absent: Mapping[str, str]) -> PackError:
-    """Return the error for modules that nothing provides. `absent` maps them to "file:line"."""
+def undeclared(script: str, absent: Mapping[str, str], private: Collection[str] = ()) -> PackError:
+    """Return the error for modules that nothing provides. `absent` maps them to "file:line".
+
+    `private` names those of their packages for which `--with` would fetch a stranger's.
+    """
     listed = list(dict.fromkeys(name.partition(".")[0] for name in absent))
     with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
     return PackError(
         f"{next(iter(absent.values()))} imports {series(listed)}, which the job doesn't declare",
-        f"grid submit {with_} {script}",
+        f"add {series(sorted(private))} to the script's header, with the index or source to use"
+        if private
+        else f"grid submit {with_} {script}",
     )

@@ -13,15 +13,18 @@ import contextlib
 import hashlib
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
+import weakref
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote
 
 import platformdirs
 import tomli_w
@@ -31,7 +34,7 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 from grid.packing.packages import pinned, settings
 from grid.packing.packages.pinned import OWN_NAME, Package
-from grid.packing.project import PYPROJECT, Project
+from grid.packing.project import PYPROJECT
 from grid.worker.processes import indexes
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
 
@@ -45,6 +48,9 @@ CACHE_FILES_MAX: Final = 500
 MESSAGE_CHARS_MAX: Final = 600
 SCRATCH_NAME: Final = "grid-job"
 PYPI_FILES: Final = "https://files.pythonhosted.org/"
+LEFTOVERS: Final = ("build", "*.egg-info", "*/*.egg-info")
+"""The folders that setuptools writes into a project when it builds it."""
+_LOCAL: Final = re.compile(r"file://([^\s\[#]+)")
 
 
 @dataclass(frozen=True)
@@ -60,6 +66,10 @@ class Request:
     constraints: Sequence[str] = ()
     complete: bool = False
     """True if the requirements list every package already, so that no dependencies are added."""
+    folder: Path | None = None
+    """The folder that relative paths in `files` refer to, if it is not the working folder."""
+    options: Sequence[str] = ()
+    """The options of uv that select extras and groups of a `pyproject.toml`."""
 
 
 @dataclass
@@ -73,6 +83,17 @@ class Resolver:
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The job's own settings of uv (see `settings.py`)."""
     cache: Path = field(default_factory=lambda: platformdirs.user_cache_path("peergrid") / "locks")
+    logins: list[str] = field(default_factory=list, repr=False)
+    """The servers that the resolved files name with a password. uv needs the passwords again to
+    download from there, but leaves them out of its answers.
+    """
+
+    @cached_property
+    def temporary(self) -> Path:
+        """A folder that lasts as long as this object. It stands in for a cache that is unusable."""
+        folder = tempfile.mkdtemp(prefix="grid-cache-")
+        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+        return Path(folder)
 
     @cached_property
     def machine(self) -> Indexes:
@@ -89,16 +110,17 @@ class Resolver:
         defaults = (PYPI, without_credentials(self.machine.default).rstrip("/"))
         return bool(package.index and package.hashes) and package.index in defaults
 
-    def resolve(self, request: Request, project: Project | None = None) -> list[Package]:
-        """Return the packages that satisfy a request. Raises PackError.
-
-        If a `project` is given, all of its settings apply in place of the job's.
-        """
+    def resolve(self, request: Request) -> list[Package]:
+        """Return the packages that satisfy a request. Raises PackError."""
         path = None if request.files else self._cache_file(request)
         with contextlib.suppress(OSError, ValueError):
             if path and 0 <= time.time() - path.stat().st_mtime < CACHE_S:
                 return pinned.read(path.read_text("utf-8"), self.cache)
-        found = self._resolve_with_pips_indexes(request, project)
+        self.logins += settings.logins_in(request.files)
+        local = [unquote(url) for text in request.requirements for url in _LOCAL.findall(text)]
+        with without_leftovers([*map(Path, local), *(file.parent for file in request.files)]):
+            found = self._resolve_with_pips_indexes(request)
+        _check_hashes(found, request.files)
         if path and all(map(self.is_default, found)):
             # A cache that can't be written only makes the next submission slower.
             with contextlib.suppress(OSError):
@@ -144,7 +166,9 @@ class Resolver:
         except OSError as error:
             raise PackError(f"uv can't be started ({uv}): {error.strerror}") from None
         # uv only warns about settings that it can't read, and goes on with the public index.
-        if done.returncode or "during settings discovery" in done.stderr:
+        # That is harmless only if they name no URL or path.
+        is_unsafe = "during settings discovery" in done.stderr and "/" in repr(self.settings)
+        if done.returncode or is_unsafe:
             raise PackError(_one_line(done.stderr.replace(f"{project}/", "")))
         return done.stdout
 
@@ -152,10 +176,18 @@ class Resolver:
     def scratch_project(self, dependencies: Iterable[str] = ()) -> Iterator[Path]:
         """Create a temporary project with the job's settings, and yield its folder."""
         project = {"name": SCRATCH_NAME, "version": "0", "dependencies": list(dependencies)}
+        urls = dict.fromkeys(url for url in (*self.logins, *self.machine.pip_extra) if "@" in url)
+        logins = [
+            {"name": f"{SCRATCH_NAME}-{number}", "url": url, "explicit": True}
+            for number, url in enumerate(urls)
+        ]
         with tempfile.TemporaryDirectory(prefix="grid-packages-") as name:
             # A workspace of its own keeps uv from looking for one in the folders above.
-            tools = {"uv": {**self.settings, "workspace": {"members": []}}}
-            text = tomli_w.dumps({"project": project, "tool": tools})
+            table = {**self.settings, "workspace": {"members": []}}
+            # uv takes the password of an explicit index, but doesn't search it.
+            if logins and isinstance(known := table.get("index", []), list):
+                table["index"] = [*known, *logins]
+            text = tomli_w.dumps({"project": project, "tool": {"uv": table}})
             Path(name, PYPROJECT).write_text(text, "utf-8")
             yield Path(name).resolve()
 
@@ -177,37 +209,35 @@ class Resolver:
                 "uv is not installed, and the script needs packages", "pip install uv"
             ) from None
 
-    def _resolve_with_pips_indexes(
-        self, request: Request, project: Project | None
-    ) -> list[Package]:
+    def _resolve_with_pips_indexes(self, request: Request) -> list[Package]:
         """Resolve a request, and search pip's additional indexes if uv has no index at all."""
         variables = self.index_variables
         if own := settings.default_index_in(request.files):
-            return self._compile(request, project, variables | {"UV_DEFAULT_INDEX": own})
+            return self._compile(request, variables | {"UV_DEFAULT_INDEX": own})
         if not self.machine.pip_extra or settings.names_index(self.settings):
-            return self._compile(request, project, variables)
+            return self._compile(request, variables)
         # pip takes the highest version on any index, so a stranger could outbid a private package.
         # We take a package from an additional index if that knows its name. Such an index may also
         # be a partial mirror, however. The default index then serves the job better, because it has
         # all versions for all platforms.
         extra = variables | {"UV_INDEX": " ".join(self.machine.pip_extra)}
         try:
-            found = self._compile(request, project, extra)
+            found = self._compile(request, extra)
         except PackError:
             as_pip = extra | {"UV_INDEX_STRATEGY": "unsafe-best-match"}
-            found = self._compile(request, project, as_pip)
+            found = self._compile(request, as_pip)
             if any(self._is_namesake(each, extra) for each in found if self.is_default(each)):
                 raise
             return found
         taken = [package for package in found if package.index and not self.is_default(package)]
         if taken and self._are_public(taken):
-            return self._compile(request, project, variables)
+            return self._compile(request, variables)
         return found
 
     def _is_namesake(self, package: Package, variables: Mapping[str, str]) -> bool:
         """Return whether a private package has a public one's name, under uv's `variables`."""
         try:
-            found = self._compile(Request([package.name], complete=True), None, variables)
+            found = self._compile(Request([package.name], complete=True), variables)
         except PackError:
             return False
         return not all(map(self.is_default, found)) and not self._are_public(found)
@@ -216,14 +246,24 @@ class Resolver:
         """Return whether the default index has the very same files as these packages."""
         pins = Request([package.pin for package in packages], complete=True)
         try:
-            public = self._compile(pins, None, self.index_variables)
+            public = self._compile(pins, self.index_variables)
         except PackError:
             return False
         hashes = set().union(*(package.hashes for package in public))
         return all(package.hashes & hashes for package in packages)
 
-    def _compile(
-        self, request: Request, project: Project | None, variables: Mapping[str, str]
+    def _compile(self, request: Request, variables: Mapping[str, str]) -> list[Package]:
+        """Choose versions for all platforms, or else for this one, which is all that pip needs."""
+        try:
+            return self._compile_once(request, variables, "--universal")
+        except PackError as error:
+            # Only a conflict that names a marker can be another platform's problem.
+            if not re.search(r"sys_platform|platform_|os_name|python_\w*version", error.message):
+                raise
+        return self._compile_once(request, variables, "--no-universal")
+
+    def _compile_once(
+        self, request: Request, variables: Mapping[str, str], platforms: str
     ) -> list[Package]:
         # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
         named = [text for text in request.requirements if name_of(text)]
@@ -235,17 +275,16 @@ class Resolver:
             }
             for name, lines in lists.items():
                 (folder / name).write_text("".join(f"{line}\n" for line in lines), "utf-8")
-            words = ["pip", "compile", "--universal", "--no-header", "--no-annotate"]
+            words = ["pip", "compile", platforms, "--no-header", "--no-annotate", *request.options]
             words += ["--python", self.interpreter, "--python-version", self.python]
             words += ["-c", f"{folder}/constraints.txt", "--excludes", f"{folder}/excludes.txt"]
             words += [f"{folder}/{PYPROJECT}", f"{folder}/unnamed.txt", *map(str, request.files)]
-            words += ["--no-deps"] * request.complete
-            root = project.root if project else folder
-            cwd = project.root if project else Path.cwd()
+            words.append("--no-deps" if request.complete else "--deps")
+            cwd = request.folder or Path.cwd()
             # uv prefers the versions that its output file has already.
             output = pinned.write(request.preferred, folder)
             try:
-                self.run([*words, "-o", str(output)], root, variables, cwd=cwd)
+                self.run([*words, "-o", str(output)], folder, variables, cwd=cwd)
                 found = pinned.read(output.read_text("utf-8"), folder)
                 origins = dict.fromkeys((package.name for package in found), PYPI)
                 urls = (file.get("url", "") for package in found for file in package.files)
@@ -254,7 +293,7 @@ class Resolver:
                     again = folder / "again.txt"
                     again.write_text("".join(f"{each.pin}\n" for each in found if each.files))
                     more = ["-o", str(again), "--emit-index-annotation"]
-                    origins = _origins(self.run([*words, *more], root, variables, cwd=cwd))
+                    origins = _origins(self.run([*words, *more], folder, variables, cwd=cwd))
             except PackError as error:
                 names = ", ".join([*request.requirements, *map(os.path.relpath, request.files)])
                 raise PackError(
@@ -292,6 +331,33 @@ def name_of(requirement: str) -> str:
         return canonicalize_name(Requirement(requirement).name)
     except InvalidRequirement:
         return ""
+
+
+@contextlib.contextmanager
+def without_leftovers(folders: Sequence[Path]) -> Iterator[None]:
+    """Remove the `LEFTOVERS` that appear in these projects' folders while the block runs."""
+
+    def present() -> set[Path]:
+        return {path for folder in folders for each in LEFTOVERS for path in folder.glob(each)}
+
+    before = present()
+    try:
+        yield
+    finally:
+        for path in sorted(present() - before):
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
+    """Raise PackError if a package lacks the hashes in requirements files, which uv ignores."""
+    allowed = settings.hashes_in(files)
+    for each in packages:
+        if each.hashes and each.hashes.isdisjoint(allowed.get(each.name, each.hashes)):
+            raise PackError(
+                f"{each.name} {each.version} from {each.index or 'the index'} doesn't have the "
+                f"hashes in {', '.join(map(os.path.relpath, files))}, so it is another package",
+                "name its index in the file: --extra-index-url URL",
+            )
 
 
 def _origins(text: str) -> dict[str, str]:

@@ -9,20 +9,31 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
+
+from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.packing.project import PYPROJECT, Project, read_toml
 from grid.worker.processes.indexes import without_repeats
 
-PROJECT_ONLY: Final = re.compile(
+NOT_INHERITED: Final = re.compile(
     r".*dependencies|sources|workspace|.*environments|conflicts|.*groups|package|managed"
     r"|build-backend"
 )
 """Matches the settings that concern only a project's own dependencies. uv applies all other
 settings also to the scripts in the project's folder.
+"""
+LIMITS: Final = tuple(
+    f"{kind}-dependencies" for kind in ("constraint", "override", "exclude", "build-constraint")
+)
+"""The settings that limit the versions in a project. They hold for its scripts without a header."""
+FROM_PIP_TABLE: Final = re.compile(r".*index.*|find-links|keyring-provider|torch-backend")
+"""Matches the settings in `[tool.uv.pip]` that say where packages come from. `uv run` ignores that
+table, whose other settings, such as `no-deps`, would change what a job installs.
 """
 PLACES: Final = ("path", "url", "index-url", "extra-index-url", "find-links", "cache-dir")
 """The settings whose values may be relative paths."""
@@ -30,39 +41,68 @@ INDEX_SETTINGS: Final = ("index", "index-url", "extra-index-url", "find-links", 
 INCLUDED_MAX: Final = 100
 """The number of requirements files that are searched for an index. Files may include each other."""
 _OPTION: Final = re.compile(r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)")
+_HASHED: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
 
 
-def combined(project: Project | None, header: Mapping[str, Any], folder: Path) -> dict[str, Any]:
-    """Return the settings for a script in `folder` whose header has the table `header`.
+def combined(
+    project: Project | None, header: Mapping[str, Any] | None, folder: Path
+) -> dict[str, Any]:
+    """Return the settings for a script in `folder`.
 
-    The header's settings take precedence over the project's. Raises PackError.
+    `header` is the table `[tool.uv]` of its header, or None if it has no header. The header's
+    settings take precedence over the project's. Raises PackError.
     """
     found = {
         name: value
-        for name, value in (of_project(project) if project else {}).items()
-        if not PROJECT_ONLY.fullmatch(name)
+        for name, value in of_project(project).items()
+        if not NOT_INHERITED.fullmatch(name) or (header is None and name in LIMITS)
     }
-    for name, value in _absolute(header, folder).items():
+    for name, value in _absolute(header or {}, folder).items():
         both_lists = isinstance(value, list) and isinstance(found.get(name), list)
         found[name] = [*value, *found[name]] if both_lists else value
     if isinstance(indexes := found.get("index"), list):
         found["index"] = without_repeats(indexes)
+    if isinstance(pip := found.get("pip"), dict):
+        found["pip"] = {name: pip[name] for name in pip if FROM_PIP_TABLE.fullmatch(name)}
+    # This setting concerns the user's uv, and peergrid brings its own.
+    found.pop("required-version", None)
     return found
 
 
-def of_project(project: Project) -> dict[str, Any]:
-    """Return the settings of a project, or of the workspace that it belongs to."""
-    root = workspace(project)
-    if "uv.toml" in root.files:
-        return dict(_absolute(read_toml(root.root / "uv.toml"), root.root))
-    return dict(_absolute(_table(root), root.root))
+def of_project(project: Project | None) -> dict[str, Any]:
+    """Return the nearest settings at or above a project, or above its workspace if it has one."""
+    for each in workspace(project).outwards if project else ():
+        found = table(each)
+        if "uv.toml" in each.files:
+            # uv.toml replaces the table, except for what only pyproject.toml may say.
+            found = {name: found[name] for name in found if NOT_INHERITED.fullmatch(name)}
+            found |= read_toml(each.root / "uv.toml")
+        if found:
+            return dict(_absolute(found, each.root))
+    return {}
+
+
+def sources_of(project: Project | None) -> dict[str, list[dict[str, Any]]]:
+    """Return the project's `[tool.uv.sources]` by normalized names, in a form that holds anywhere.
+
+    Entries that refer to the project's workspace, extras or groups are left out.
+    """
+    found = of_project(project).get("sources")
+    return {
+        canonicalize_name(name): [
+            entry
+            for entry in (value if isinstance(value, list) else [value])
+            if isinstance(entry, dict) and not entry.keys() & {"workspace", "extra", "group"}
+        ]
+        for name, value in (found.items() if isinstance(found, dict) else ())
+    }
 
 
 def workspace(project: Project) -> Project:
     """Return the uv workspace that has the project as a member, or else the project itself."""
     for folder in project.root.parents if project.name else ():
         if (folder / PYPROJECT).is_file() and (outer := project.at(folder)) is not None:
-            members = _table(outer).get("workspace", {}).get("members", ())
+            members = table(outer).get("workspace", {}).get("members", ())
             if any(project.root in folder.glob(os.path.normpath(each)) for each in members):
                 return outer
     return project
@@ -89,16 +129,37 @@ def default_index_in(files: Iterable[Path]) -> str:
     uv would ignore this option on a machine that has a default index of its own, and would then
     install a private package's public namesake. pip obeys the file, and so do we.
     """
-    queue = list(files)
-    for count, file in enumerate(queue):
-        if count >= INCLUDED_MAX:
-            break
-        for option, value in _OPTION.findall(text_of(file)):
+    for file, text in _with_included(files):
+        for option, value in _OPTION.findall(text):
             if option in ("-i", "--index-url"):
-                return str(_absolute(os.path.expandvars(value.strip("'\"")), file.parent, "url"))
-            if (file.parent / value).is_file():
-                queue.append(file.parent / value)
+                return str(_absolute(value.strip("'\""), file.parent, "url"))
     return ""
+
+
+def logins_in(files: Iterable[Path]) -> list[str]:
+    """Return the servers that these files name with a password, as "https://user:password@host"."""
+    pattern = r"https?://[^\s/'\"]+@[^\s/'\"]+"
+    return [url for _, text in _with_included(files) for url in re.findall(pattern, text)]
+
+
+def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
+    """Return the SHA-256 hashes that these requirements files allow, by the packages' names."""
+    found: dict[str, set[str]] = {}
+    for _, text in _with_included(files):
+        for name, rest in _HASHED.findall(re.sub(r"\\\r?\n", " ", text)):
+            for digest in re.findall(r"sha256:(\w+)", rest):
+                found.setdefault(canonicalize_name(name), set()).add(digest)
+    return found
+
+
+def _with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
+    """Yield requirements files and those that they include, each with its expanded text."""
+    queue = list(files)
+    for file in islice(queue, INCLUDED_MAX):
+        text = os.path.expandvars(text_of(file))
+        yield file, text
+        included = (file.parent / value for _, value in _OPTION.findall(text))
+        queue += filter(os.path.isfile, included)
 
 
 def text_of(file: Path) -> str:
@@ -112,10 +173,11 @@ def text_of(file: Path) -> str:
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
 
 
-def _table(project: Project) -> Mapping[str, Any]:
+def table(project: Project) -> dict[str, Any]:
+    """Return the table `[tool.uv]` of a project's `pyproject.toml`."""
     tools = project.pyproject.get("tool")
-    table = tools.get("uv") if isinstance(tools, dict) else None
-    return table if isinstance(table, dict) else {}
+    found = tools.get("uv") if isinstance(tools, dict) else None
+    return found if isinstance(found, dict) else {}
 
 
 def _indexes(settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:

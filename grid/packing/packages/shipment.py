@@ -65,7 +65,7 @@ def pack_packages(
     if choice.absent:
         typed = wanted.typed or str(wanted.script)
         own = misplaced.imports(wanted.script, typed, choice.absent)
-        raise own or provided.undeclared(typed, choice.absent)
+        raise own or provided.undeclared(typed, choice.absent, choice.private)
     return ship(choice, staging, peers_index)
 
 
@@ -154,7 +154,7 @@ def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> dict[
 
 def _fetched(resolver: Resolver, packages: Sequence[Package], *options: str) -> dict[str, Path]:
     return {
-        name: wheels.zipped(wheels.files_in(folder), resolver.cache.with_name("wheels"))
+        name: wheels.zipped(wheels.files_in(folder), resolver)
         for name, folder in wheels.unpacked(resolver, packages, *options).items()
     }
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import platform
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,8 +19,8 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from grid.ipc.errors import PackError
 from grid.packing.packages import settings
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Request, Resolver
-from grid.packing.project import PYPROJECT, REQUIREMENTS, Project
+from grid.packing.packages.resolver import Request, Resolver, name_of, without_leftovers
+from grid.packing.project import PYPROJECT, REQUIREMENTS, Project, read_toml
 
 PYTHON_MIN: Final = (3, 11)
 """The oldest Python in which peergrid's own code runs."""
@@ -41,36 +41,83 @@ class Source:
 
 
 def of_project(
-    project: Project, resolver: Resolver, preferred: Sequence[Package]
+    project: Project, resolver: Resolver, preferred: Sequence[Package], names: Collection[str] = ()
 ) -> Iterator[Source]:
-    """Yield the project's sources, the most exact one first.
+    """Yield the sources of a project and of the project around it, the most exact one first.
 
-    A file that allows several versions of a package gets the one in `preferred`.
+    A file that allows several versions of a package gets the one in `preferred`. An extra or a
+    dependency group is included if it lists one of `names`.
     """
-    document, lock = project.pyproject, settings.workspace(project).root / "uv.lock"
 
-    def compiled(name: str, versions: Sequence[Package]) -> list[Package]:
-        request = Request(files=[project.root / name], preferred=versions)
-        return resolver.resolve(request, project)
+    def compiled(file: Path, versions: Sequence[Package], *options: str) -> list[Package]:
+        request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
+        return resolver.resolve(request)
+
+    def unlocked(versions: Sequence[Package], *options: str) -> list[Package]:
+        file = main.root / PYPROJECT
+        words = (each.replace("--group=", f"--group={file}:") for each in options)
+        found = compiled(file, versions, *words)
+        if not main.name or "build-system" not in main.pyproject:
+            return found
+        own = Package({"name": main.name, "directory": {"path": str(main.root)}})
+        return [*(each for each in found if each.name != own.name), own]
 
     def locked(*options: str) -> list[Package]:
         # uv writes paths relative to the workspace's root.
-        export = partial(resolver.export, lock.parent, "--package", project.name, *options)
-        with contextlib.suppress(PackError):
-            return export("--locked")
-        return compiled(PYPROJECT, export("--frozen"))
+        member = ["--package", main.name] if main.name else []
+        export = partial(resolver.export, lock.parent, *member, *options)
+        resolver.logins += settings.logins_in([main.root / PYPROJECT])
+        with contextlib.suppress(PackError), without_leftovers([main.root]):
+            return export(*chosen, "--locked")
+        # The settings may demand another version of uv, and an outdated lock may lack the extras.
+        frozen = export("--frozen", "--no-config")
+        return unlocked(frozen, *chosen, *(() if options else dev)) if main.name else frozen
 
-    if project.name and lock.is_file():
+    def unreadable() -> list[Package]:
+        read_toml(project.root / PYPROJECT)
+        return []
+
+    main = declaring(project)
+    lock = settings.workspace(main).root / "uv.lock"
+    groups = main.pyproject.get("dependency-groups") or ()
+    chosen, dev = _options_for(main, names), ["--group=dev"] * ("dev" in groups)
+    # `uv run` also installs the tools for development, but few scripts need them.
+    if PYPROJECT in main.files and main.pyproject and lock.is_file():
         yield Source(lock, partial(locked, "--no-default-groups"))
-        # `uv run` also installs the tools for development, but few scripts need them.
         yield Source(lock, locked)
-    elif project.name and (
-        "dependencies" in document["project"]
-        or "dependencies" in document["project"].get("dynamic", ())
+    elif main.name:
+        yield Source(main.root / PYPROJECT, partial(unlocked, preferred, *chosen))
+        if dev:
+            yield Source(main.root / PYPROJECT, partial(unlocked, preferred, *chosen, *dev))
+    elif PYPROJECT in project.files:
+        yield Source(project.root / PYPROJECT, unreadable)
+    for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
+        file = each.root / REQUIREMENTS
+        yield Source(file, partial(compiled, file, preferred))
+
+
+def declaring(project: Project) -> Project:
+    """Return the project that `uv run` would use: the nearest with a name or with members."""
+    found = (each for each in project.outwards if each.name or "workspace" in settings.table(each))
+    return next(found, project)
+
+
+def _options_for(project: Project, names: Collection[str]) -> list[str]:
+    """Return uv's options for the first extra or group that lists each of these packages."""
+    table = project.pyproject["project"] if project.name else {}
+    lists = [("", "", table.get("dependencies"))]
+    for option, found in (
+        ("--extra", table.get("optional-dependencies")),
+        ("--group", project.pyproject.get("dependency-groups")),
     ):
-        yield Source(project.root / PYPROJECT, partial(compiled, PYPROJECT, preferred))
-    if REQUIREMENTS in project.files:
-        yield Source(project.root / REQUIREMENTS, partial(compiled, REQUIREMENTS, preferred))
+        lists += [(option, *item) for item in found.items()] if isinstance(found, dict) else []
+    left, options = {*names}, []
+    for option, name, texts in lists:
+        listed = {name_of(str(text)) for text in texts} if isinstance(texts, list) else set()
+        if option and listed & left:
+            options.append(f"{option}={name}")
+        left -= listed
+    return options
 
 
 def of_script(script: Path, resolver: Resolver) -> list[Package]:
@@ -88,6 +135,7 @@ def python_of(project: Project, resolver: Resolver) -> tuple[str, str] | None:
 
     Return None if this process's Python will do. Raises PackError if no installed Python does.
     """
+    project = declaring(project)
     table = project.pyproject["project"] if project.name else {}
     requires = str(table.get("requires-python", ""))
     where = f"in {project.root / PYPROJECT}"

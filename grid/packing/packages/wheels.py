@@ -20,6 +20,7 @@ import tempfile
 import time
 import zipfile
 from collections.abc import Collection, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -30,7 +31,7 @@ from grid.ipc.phrases import series
 from grid.packing import archive
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver
+from grid.packing.packages.resolver import Resolver, without_leftovers
 
 FETCH_S_MAX: Final = 3600.0
 """The time limit for downloading and building. It allows for gigabytes on a slow connection."""
@@ -54,7 +55,8 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             # uv would build a folder again only if its pyproject.toml had changed.
             words += ["--reinstall-package", package.name] * (package.folder is not None)
         try:
-            resolver.run(words, folder, resolver.index_variables, timeout_s=FETCH_S_MAX)
+            with without_leftovers([each.folder for each in packages if each.folder]):
+                _install(resolver, words, folder)
         except PackError as error:
             names = series(sorted({package.name for package in packages}))
             raise PackError(f"{names} can't be fetched or built: {error.message}") from None
@@ -64,6 +66,23 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
         }
 
 
+def _install(resolver: Resolver, words: list[str], folder: Path) -> None:
+    run = partial(resolver.run, words, folder, timeout_s=FETCH_S_MAX)
+    variables = resolver.index_variables
+    try:
+        run(variables)
+    except PackError as error:
+        if "--no-cache" in error.message:
+            # The user has switched uv's cache off, but the links need one to point to.
+            run(variables | {"UV_NO_CACHE": "0", "UV_CACHE_DIR": str(resolver.temporary / "uv")})
+            return
+        # If the index can't be reached, uv's cache may still have the files.
+        try:
+            run(variables | {"UV_OFFLINE": "1"})
+        except PackError:
+            raise error from None
+
+
 def files_in(folder: Path) -> dict[str, Path]:
     """Return the files of an unpacked wheel by their names in the wheel."""
     return {
@@ -71,8 +90,13 @@ def files_in(folder: Path) -> dict[str, Path]:
     }
 
 
-def zipped(files: Mapping[str, Path], cache: Path) -> Path:
-    """Return a wheel with these files, from the folder `cache` if it is there. Raises PackError."""
+def zipped(files: Mapping[str, Path], resolver: Resolver) -> Path:
+    """Return a wheel with these files, from the cache if it is there. Raises PackError."""
+    cache = resolver.cache.with_name("wheels")
+    with contextlib.suppress(OSError):
+        cache.mkdir(parents=True, exist_ok=True)
+    if not os.access(cache, os.W_OK):
+        cache = resolver.temporary / "wheels"
     try:
         stamps = [
             (name, str(path), path.stat().st_size, path.stat().st_mtime_ns)

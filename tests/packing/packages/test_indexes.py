@@ -7,7 +7,7 @@ import pytest
 
 from grid.packing.packages.resolver import Resolver
 from grid.protocol import features
-from tests.doubles.packages import USER, project, sdist, serve, wheel
+from tests.doubles.packages import USER, pin, project, sdist, serve, wheel
 
 ACME = 'dependencies = ["acme"]\n'
 READABLE = "acme travels with the job, so all members of the grid can read it"
@@ -203,3 +203,37 @@ def test_requirements_that_cannot_be_met(desk):
     error = str(desk.refused("import acme", with_=["acme>9"]))
     assert error.startswith("the dependencies (acme>9) can't be resolved: Because ")
     assert "no such package: ./gone.whl" in str(desk.refused("", with_=["./gone.whl"]))
+
+
+@pytest.mark.parametrize("place", ["header", "requirements", "pip"])
+def test_password_is_used_to_download_and_is_not_sent(desk, tmp_path, pip, monkeypatch, place):
+    with serve(tmp_path / "locked", password="opensesame") as index:
+        wheel(index.folder, "acme", "locked")
+        url = index.url.replace("://", f"://{USER}:opensesame@")
+        monkeypatch.setenv("PIP_EXTRA_INDEX_URL" if place == "pip" else "LOCKED", url)
+        desk.write("requirements.txt", "--extra-index-url ${LOCKED}\nacme")
+        header = {"header": ACME + pinned_to(url), "pip": ACME}.get(place)
+        assert desk.packages("import acme", header) == {"acme": "locked"}
+    sent = Path(desk.last.code).read_bytes()
+    assert b"import acme" in sent
+    assert b"opensesame" not in sent
+    assert b"127.0.0.1" not in sent
+
+
+def test_hashes_in_a_requirements_file_rule_out_a_namesake(desk, company):
+    pinned = pin(next(company.folder.iterdir())).replace(" --hash", " \\\n    --hash")
+    desk.write("requirements.txt", pinned)
+    assert "doesn't have the hashes in requirements.txt" in str(desk.refused("import acme"))
+    desk.write("requirements.txt", f"--extra-index-url {company.url}\n{pinned}")
+    assert desk.packages("import acme") == {"acme": "company"}
+
+
+def test_machine_without_caches(desk, company, monkeypatch):
+    monkeypatch.setenv("UV_NO_CACHE", "1")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(desk.write("not-a-folder")))
+    assert desk.packages("import acme", ACME + pinned_to(company.url)) == {"acme": "company"}
+
+
+def test_requirement_of_another_platform_that_cannot_be_met(desk):
+    found = desk.packages("import acme", with_=["acme", "gone; sys_platform == 'win32'"])
+    assert found == {"acme": "public 2.0"}

@@ -5,8 +5,9 @@ import sys
 
 import pytest
 
-from tests.doubles.packages import wheel
-from tests.packing.packages.test_indexes import pinned_to, write_project
+from grid.packing import project as projects
+from tests.doubles.packages import project, serve, wheel
+from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
 
 OLD = {"acme": "public 1.0", "tool": "public 1.0"}
 
@@ -143,3 +144,104 @@ def test_another_users_project_above_the_script_is_ignored(desk):
 def test_project_that_needs_a_python_that_is_missing(desk):
     desk.write("pyproject.toml", '[project]\nname = "lab"\nrequires-python = ">=3.99"')
     assert "requires Python >=3.99" in str(desk.refused("import acme"))
+
+
+def test_named_package_that_matches_no_import_does_not_hide_the_project(desk):
+    desk.write("requirements.txt", "acme==1.0")
+    wheel(desk.public.folder, "kit", "kit", files={"hidden/__init__.py": ""})
+    assert desk.packages("import hidden", with_=["kit"]) == {"kit": "kit"}
+    assert desk.packages("import acme", with_=["kit"]) == {"kit": "kit", "acme": "public 1.0"}
+    assert desk.packages("def f():\n    import acme", with_=["kit"]) == {"kit": "kit"}
+    assert desk.last.notes[0].startswith("the job gets no package for acme")
+
+
+@pytest.mark.parametrize("table", ["project.optional-dependencies", "dependency-groups"])
+def test_private_package_in_an_extra_or_group(desk, company, table):
+    desk.project(more=f'[{table}]\nmore = ["acme"]\n{pinned_to(company.url)}')
+    assert desk.packages("import acme") == {"acme": "company"}
+    assert desk.packages("import acme", with_=["acme"]) == {"acme": "company"}
+    assert "--with" not in str(desk.refused("import acme", "dependencies = []"))
+
+
+def test_with_asks_the_projects_index_for_another_version(desk, company):
+    wheel(company.folder, "acme", "company 1.5", "1.5")
+    desk.project("acme==1.0", more=pinned_to(company.url))
+    assert desk.packages("import acme", with_=["acme>1"]) == {"acme": "company 1.5"}
+
+
+def test_with_obeys_the_projects_constraints_unless_it_names_a_version(desk):
+    desk.project(more='[tool.uv]\nconstraint-dependencies = ["tool<2"]')
+    assert desk.packages("import tool", with_=["tool"]) == {"tool": "public 1.0"}
+    assert desk.packages("import tool", with_=["tool>1"]) == {"tool": "public 2.0"}
+
+
+def test_requirements_beside_the_script_do_not_hide_the_project_above(desk, company):
+    desk.project("acme", more=index_table(company.url))
+    desk.write("scripts/requirements.txt", "acme")
+    for header in (None, ACME):
+        assert desk.packages("import acme", header, "scripts/job.py") == {"acme": "company"}
+
+
+def test_private_package_in_a_venv_without_a_project(desk, company):
+    environment(desk, "--index", company.url, "acme")
+    assert desk.packages("import acme") == {"acme": "company"}
+    assert desk.packages("import acme", with_=["acme"]) == {"acme": "company"}
+    assert "--with" not in str(desk.refused("import acme", "dependencies = []"))
+
+
+def test_environment_completes_a_namespace_and_its_other_versions_are_named(desk):
+    for name in ("left", "right"):
+        wheel(desk.public.folder, name, name, files={f"space/{name}.py": ""})
+    environment(desk, "left", "right", "tool==1.0")
+    desk.write("requirements.txt", "left\ntool==2.0")
+    assert "right" in desk.packages("import space.right")
+    assert desk.packages("import tool")["tool"] == "public 2.0"
+    assert desk.last.notes[1].startswith("warning: the job gets tool 2.0, but ")
+
+
+def test_venv_that_sees_its_base_pythons_packages(desk):
+    desk.write(".venv/bin/python")
+    desk.write(".venv/pyvenv.cfg", f"home = {desk.folder}/bin\ninclude-system-site-packages = true")
+    sites = [
+        desk.write(f"{top}/lib/python3.11/site-packages/a.py").parent for top in (".venv", ".")
+    ]
+    assert projects.environments(None)[0].sites == tuple(map(str, sites))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[[[",
+        "[tool.uv]\nsetting-of-the-future = 1",
+        '[tool.uv]\nrequired-version = "==0.1"\npip = { no-deps = true }',
+    ],
+)
+def test_unusable_project_does_not_stop_a_script_with_a_header(desk, text):
+    wheel(desk.public.folder, "user", "user", requires=("acme",))
+    desk.write("pyproject.toml", text)
+    found = desk.packages("import user", 'dependencies = ["user"]')
+    assert found == {"user": "user", "acme": "public 2.0"}
+
+
+def test_invalid_project_is_reported_if_it_may_matter(desk):
+    desk.write("pyproject.toml", "[[[")
+    assert "not valid TOML" in str(desk.refused("import acme"))
+    desk.write("pyproject.toml", "[[tool.uv.index]")
+    assert "not valid TOML" in str(desk.refused("import acme", ACME))
+
+
+def test_with_builds_the_project_itself_and_leaves_nothing_in_it(desk):
+    litter = "pathlib.Path('build').mkdir(exist_ok=True)"
+    for name, text in project(wheel(desk.folder.parent / "built", "acme", "own"), litter).items():
+        desk.write(name, text)
+    assert desk.packages("import acme", with_=["acme"]) == {"acme": "own"}
+    assert not (desk.folder / "build").exists()
+
+
+def test_synced_project_whose_index_is_out_of_reach(desk, tmp_path, monkeypatch):
+    with serve(tmp_path / "office") as index:
+        wheel(index.folder, "acme", "office")
+        desk.project("acme", more=pinned_to(index.url))
+        desk.uv("sync", "--python", sys.executable)
+    monkeypatch.setenv("UV_HTTP_RETRIES", "0")
+    assert desk.packages("import acme") == {"acme": "office"}
