@@ -76,7 +76,7 @@ class Imports:
     eager: set[str] = field(default_factory=set)
     """The names in imports that lie outside of any function or other block, and so surely run."""
     mentioned: set[str] = field(default_factory=set)
-    """The top-level names in all absolute imports, including those that are allowed to fail."""
+    """The top-level names of all imported modules that are not local, even of optional ones."""
     search: list[Path] = field(default_factory=list)
     """The folders searched for local modules: the script's folder and additions to `sys.path`."""
     places: dict[tuple[str, Path], None] = field(default_factory=dict)
@@ -193,6 +193,7 @@ class _Walk:
             *dict.fromkeys([*filter(folders.__contains__, self._path.variable), *folders])
         ]
         found.files.discard(script)
+        found.mentioned -= {*self._taken.values()}
         return found
 
     @property

@@ -77,6 +77,7 @@ def test_precedence_is_pythons(desk, site, monkeypatch):
     expected = ["a.py", "edited/c/__init__.py", "lib/b.py", "lib/colorsys.py"]
     assert sorted(map(os.path.relpath, found.files)) == expected
     assert [*found.foreign] == ["d"]
+    assert found.mentioned == {"d", "this"}
     assert found.path == [desk / "lib", desk / "edited"]
 
 
