@@ -270,7 +270,8 @@ def _is_mutable(value: Any) -> bool:
         return any(map(_is_mutable, value))
     kind = type(value)
     # The class is asked first, because a proxy's `__getattr__` may raise anything.
-    if isinstance(value, _CONSTANT) or (hasattr(kind, "shape") and value.shape == ()):
+    is_scalar = hasattr(kind, "shape") and getattr(value, "shape", None) == ()
+    if is_scalar or isinstance(value, _CONSTANT):
         return False
     return kind.__module__.startswith("pandas.") or _is_compared_by_content(kind)
 
