@@ -113,7 +113,7 @@ def _is_installed(path: str) -> bool:
 
 
 def neighbours(
-    files: Iterable[str], cwd: Path, notes: list[str], named: Container[str]
+    files: Iterable[str], cwd: Path, notes: list[str], named: Container[str] = ()
 ) -> list[str]:
     """Return the user's libraries that `files` need, directly or not, and that aren't among them.
 

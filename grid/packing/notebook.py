@@ -22,9 +22,10 @@ from pathlib import Path
 
 from packaging.utils import canonicalize_name
 
+from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
 from grid.packing import archive as pack_archive
-from grid.packing import imports
+from grid.packing import imports, libraries
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
 from grid.worker.processes.environment import REFUSED
@@ -60,6 +61,7 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
             _add_folder(modules, Path(entry), notes)
     for distribution in own:
         _add_distribution(modules, distribution)
+    _add_libraries(modules, notes)
     _write(modules, archive, notes)
     return lock, notes
 
@@ -173,6 +175,22 @@ def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
                     for file in files
                 }
             )
+
+
+def _add_libraries(modules: dict[str, Path], notes: list[str]) -> None:
+    """Add the shared libraries that compiled modules need, at their places beside those modules."""
+    folders: dict[str, list[str]] = {}
+    for name, path in modules.items():
+        # An installed distribution lists its libraries among its own files.
+        is_own = str(path).endswith(f"/{name}") and not is_installed(str(path))
+        if is_own and libraries.LIBRARY.search(name):
+            folders.setdefault(str(path).removesuffix(name), []).append(str(path))
+    for folder, files in folders.items():
+        for library in libraries.neighbours(files, Path(folder), notes):
+            if library.startswith(folder):
+                modules.setdefault(library.removeprefix(folder), Path(library))
+            else:
+                notes.append(f"{library} is not sent to other peers: it lies outside {folder}")
 
 
 def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:

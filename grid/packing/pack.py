@@ -326,7 +326,7 @@ def _snapshot(
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *inputs})
-    chosen += _add_libraries(collector, {*known, *chosen}, inputs, (included, omitted), notes)
+    chosen += add_libraries(collector, {*known, *chosen}, inputs, (included, omitted), notes)
     if included:
         notes.append("sent with the job: " + file_collector.listed(included))
     for group in omitted:
@@ -369,7 +369,7 @@ def _snapshot(
     )
 
 
-def _add_libraries(
+def add_libraries(
     collector: FileCollector,
     packed: set[str],
     inputs: Iterable[str],

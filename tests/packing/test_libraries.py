@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from grid.packing import archive
+from grid.packing import archive, notebook
+from grid.packing.commands import programs
+from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from grid.worker.archive import unpack
-from tests.compiler import compile_library
+from tests.compiler import compile_c, compile_library
 from tests.packing.test_pack import desk, members, packed, write
 
 __all__ = ["desk"]
@@ -109,6 +111,28 @@ def test_neighbour_that_does_not_fit_can_be_sent_as_an_input(
     assert packed(desk, LOADS).notes[-1].endswith("to send it, add --file libcore.so.1")
     submission = packed(desk, LOADS, files=["libcore.so.1"])
     assert (submission.notes, submission.lay_out) == (["sent with the job: libfront.so"], True)
+
+
+def test_compiled_command_brings_its_libraries(desk: Path) -> None:
+    source = "int core(void); int main(void) { return core(); }"
+    compile_c(desk / "prog", source, core(desk.parent / "lib"), "-Wl,-rpath,$ORIGIN/../lib")
+    staging = desk.parent / "command"
+    staging.mkdir()
+    job = pack_command(programs.program_of(["./prog"]), None, {"name": "prog"}, staging)
+    assert job.notes == ["sent with the job: ../lib/libcore.so.1"]
+    unpack(Path(job.code), folder := desk.parent / "elsewhere")
+    assert subprocess.call([folder / job.cwd / "prog"]) == 7
+
+
+def test_session_brings_the_libraries_within_its_folder(desk: Path) -> None:
+    front(desk / "libfront.so", core(desk / "lib"), "-Wl,-rpath,$ORIGIN/lib")
+    front(desk / "far.so", core(desk.parent / "far"), "-Wl,-rpath,$ORIGIN/../far")
+    _, notes = notebook.pack([str(desk)], "3.11", tar := desk.parent / "session.tar", alone=True)
+    outside = desk.parent / "far/libcore.so.1"
+    assert notes == [f"{outside} is not sent to other peers: it lies outside {desk}/"]
+    unpack(tar, folder := desk.parent / "elsewhere")
+    command = [sys.executable, "-c", LOADS]
+    assert subprocess.check_output(command, cwd=folder / notebook.FOLDER) == b"7\n"
 
 
 def test_damaged_or_foreign_library_is_only_data(desk: Path) -> None:

@@ -31,7 +31,13 @@ from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import Submission, check_misplaced, check_outside, merge_options
+from grid.packing.pack import (
+    Submission,
+    add_libraries,
+    check_misplaced,
+    check_outside,
+    merge_options,
+)
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
@@ -211,6 +217,7 @@ def _choose(
     archived, room = archive.fit(sizes, archive.BYTES_MAX)
     chosen, sent, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - archived))
+    chosen += add_libraries(collector, {*archived, *chosen}, large, (sent, omitted), notes)
     for group in omitted:
         label = shlex.quote(group.label.rstrip("/"))
         if Path(group.path) in collector.argument_paths:
