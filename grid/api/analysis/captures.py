@@ -178,8 +178,15 @@ class Captures:
         for cell, value in self._cells:
             if cloudpickle._get_cell_contents(cell) is not value:
                 return True
-        if self._set_up and not all(own_variables.is_own(*each) for each in self._set_up):
-            return True
+        for module, name, value in self._set_up:
+            if not own_variables.is_own(module, name, value):
+                return True
+            if self._is_warning_due(size := own_variables.size(module, name)):
+                warn(
+                    f"{name}, which a set-up has assigned, has {size / 1e6:.0f} MB, which are "
+                    "read at each submit to detect changes: use grid.map, or have the task get "
+                    "it from a function with @functools.cache"
+                )
         return (self._is_callable_object or self._data != []) and self._data_changed(thing)
 
     def _data_changed(self, thing: Any) -> bool:
@@ -192,13 +199,14 @@ class Captures:
             return True
         if len(now) != len(self._before) or not all(map(_same_bytes, now, self._before)):
             return True
-        self._compared += sum(map(len, self._before))
-        if self._compared > COMPARED_BYTES_WARN:
-            # Start the count so far below zero that it never reaches the limit again. The warning
-            # is then not repeated.
-            self._compared = -sys.maxsize
+        if self._is_warning_due(sum(map(len, self._before))):
             self._warn()
         return False
+
+    def _is_warning_due(self, size: int) -> bool:
+        """Count the bytes of one comparison. Return True once, when they exceed the limit."""
+        before, self._compared = self._compared, self._compared + size
+        return before <= COMPARED_BYTES_WARN < self._compared
 
     def _warn(self) -> None:
         sizes = [

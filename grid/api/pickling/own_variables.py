@@ -23,7 +23,7 @@ import threading
 import types
 import zlib
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from cloudpickle import cloudpickle
 
@@ -36,9 +36,17 @@ Variable = tuple[str, str]
 DEPTH_MAX: Final = 4
 """The depth to which `checksum` looks into a value that can't be pickled as a whole."""
 
+
+class Checksum(NamedTuple):
+    """A summary of a value's content, and the number of bytes that were read to compute it."""
+
+    digest: object
+    size: int
+
+
 values: dict[Variable, Any] = {}
 """The value that this process's set-ups have left in each variable."""
-_checksums: dict[Variable, object] = {}
+_checksums: dict[Variable, Checksum] = {}
 """The checksum of each value in `values` that has not been seen to change."""
 
 
@@ -91,6 +99,11 @@ def is_own(module: Any, name: str, value: Any) -> bool:
     return variable in _checksums
 
 
+def size(module: Any, name: str) -> int:
+    """Return the number of bytes that `is_own` reads for this variable."""
+    return _checksums.get((module, name), Checksum(None, 0)).size
+
+
 def to_send(module: Any, name: str, value: Any) -> Any:
     """Return the object to pickle for a global variable: its value, or else its name."""
     if values and is_own(module, name, value):
@@ -133,14 +146,15 @@ def release() -> None:
 class _Sum:
     """A file that keeps only the checksum of what is written to it."""
 
-    value = 0
+    value = size = 0
 
     def write(self, data: Any) -> None:
         raw = data.raw() if isinstance(data, pickle.PickleBuffer) else data
         self.value = zlib.crc32(raw, self.value)
+        self.size += len(raw)
 
 
-def checksum(value: Any, depth: int = DEPTH_MAX) -> object:
+def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
     """Return something that is equal at two times if `value` has not changed in between.
 
     If the value can't be pickled, the parts of containers and of the user's own objects are
@@ -152,7 +166,7 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> object:
     out = _Sum()
     try:
         ObjectPickler(out, 5, buffer_callback=out.write).dump(value)
-        return out.value
+        return Checksum(out.value, out.size)
     # A user's pickling methods may raise anything.
     except Exception:
         pass
@@ -163,4 +177,5 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> object:
         parts = value
     elif depth and (type(value) is types.SimpleNamespace or is_user_code(type(value).__module__)):
         parts = list(getattr(value, "__dict__", {}).values())
-    return id(value), [checksum(part, depth - 1) for part in parts]
+    sums = [checksum(part, depth - 1) for part in parts]
+    return Checksum((id(value), sums), sum(each.size for each in sums))

@@ -108,7 +108,7 @@ class Setups:
         with own_variables.importing() as imported:
             pickled = dump_function(function)
         digest = hashlib.blake2b(pickled, digest_size=16).hexdigest()
-        same = [step.key for step in self._own() if step.key.startswith(digest)]
+        same = [step.key for step in self._own() if _digest(step) == digest]
         key = f"{digest}/{int(same[-1].partition('/')[2]) + 1 if same else 0}"
         step, snapshot = self._begin(key, name, "", pickled)
         # A task may register what an earlier task or the script has already run in this worker.
@@ -152,13 +152,14 @@ class Setups:
                 for other in self._own()
             ]
             self._codes[step.key] = code
-            # A cell that is run again and again adds only one call for a new worker.
-            if steps and not step.module and steps[-1].key.split("/")[0] == step.key.split("/")[0]:
+            # A cell that is run again and again adds only one call for a new worker. Any other
+            # repeated call counts, because it may have found another state.
+            if steps and steps[-1].may_fail and _digest(steps[-1]) == _digest(step):
                 repeated = steps.pop()
                 step = step._replace(
                     variables=(*dict.fromkeys(repeated.variables + step.variables),)
                 )
-                snapshot = self._snapshots.pop(repeated.key)
+                del self._snapshots[repeated.key]
             self._snapshots[step.key] = snapshot
             self._steps = [*steps, step]
 
@@ -245,6 +246,10 @@ class Setups:
 
 
 SETUPS = Setups()
+
+
+def _digest(step: Step) -> str:
+    return step.key.partition("/")[0]
 
 
 def _redefines(code: types.CodeType | None, earlier: types.CodeType | None) -> bool:

@@ -28,7 +28,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from grid.api import patches
@@ -233,26 +233,31 @@ class Process:
 
     def snapshot(self) -> Snapshot:
         """Return the current settings. Unlike `capture`, this works before `begin`."""
-        return self._effects.without(self._read_all(self._table))
+        return self._effects.without(self._read_all())
 
     @contextlib.contextmanager
     def setting_up(self, key: str) -> Iterator[None]:
         """Record what the block changes as the effect of the set-up `key` (see `effects.py`)."""
-        # A worker can't tell which attributes a set-up assigns, so it gets the script's values.
-        names = [name for name in self._table if name != "attributes"]
-        before = self._read_all(names)
+        before = self._read_all()
         yield
         if PINNED:
             os.environb.update(PINNED)
-        self._target |= self._effects.add(key, before, self._read_all(names))
+        after = self._read_all()
+        # A worker may not notice that its set-up assigns an attribute. The attribute's earlier
+        # value must not be sent, or it would replace the worker's own.
+        before["attributes"] = {
+            path: value
+            for path, value in before["attributes"].items()
+            if after["attributes"].get(path) is value
+        }
+        self._target |= self._effects.add(key, before, after)
         self._version += 1
         self.touched()
 
-    def _read_all(self, names: Collection[str]) -> Values:
-        for name in names:
+    def _read_all(self) -> Values:
+        for name in self._table:
             self._changed(name)
-        values = self._refresh().values
-        return {name: values[name] for name in names}
+        return dict(self._refresh().values)
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the settings no longer match `state`, an earlier result of `capture`."""

@@ -141,6 +141,45 @@ def test_a_workers_setup_lasts_until_the_script_changes_the_same_thing(
     assert python(tmp_path, start + SETTINGS) == ([early, early, late, "None"], "")
 
 
+REPEATED = """
+from grid.api.analysis import captures
+def plug():
+    registry.register(os.environ["PLUGIN"])
+def assign():
+    registry.owner, registry.pool = os.getpid(), [(n for n in ())]
+def load():
+    global weights
+    weights = bytearray(2_000_000)
+def look():
+    return *registry.names, registry.owner == os.getpid(), len(registry.pool), registry.level
+
+if __name__ == "__main__":
+    registry.owner = registry.level = 0
+    %s
+    grid.setup(assign)
+    registry.level = 1
+    for os.environ["PLUGIN"] in "ab":
+        grid.setup(plug)
+    print(grid.submit(look).result(), grid.submit(look).result())
+    registry.owner = 0
+    print(grid.submit(look).result())
+    grid.setup(load)
+    captures.COMPARED_BYTES_WARN = 3_000_000
+    size = lambda: len(weights)
+    print(*{grid.submit(size).result() for _ in range(5)})
+"""
+
+
+@pytest.mark.parametrize("start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"])
+def test_repeated_setups_attributes_of_libraries_and_large_globals(
+    tmp_path: Path, start: str
+) -> None:
+    lines, err = python(tmp_path, REPEATED % start)
+    own = "('a', 'b', True, 1, 1)"
+    assert lines == [f"{own} {own}", "('a', 'b', False, 1, 1)", "2000000"]
+    assert err.count("Warning") == err.count("weights, which a set-up has assigned, has 2 MB") == 1
+
+
 HELPER = """
 import grid, os, registry
 @grid.setup
@@ -280,7 +319,10 @@ for call in (
         call()
     except Exception as error:
         print(type(error).__name__, error, *getattr(error, "__notes__", ()))
-print(grid.submit(len, options).result())
+class Shapeless:
+    shape = property(lambda self: self.data.shape)
+shapeless = [Shapeless()]
+print(grid.submit(len, options).result(), *grid.map(lambda each: 1, shapeless), len(shapeless))
 """
 
 
@@ -296,7 +338,7 @@ def test_an_object_that_cannot_be_sent_is_named(tmp_path: Path) -> None:
         ("TypeError", "a task can't be given where.source, a generator"),
         ("TypeError", "a task can't be given items[1].source, a generator"),
         ("UnpicklableResult", "it holds result['rows'], a generator"),
-        ("0", ""),
+        ("0 1 1", ""),
     ]
     for line, (kind, text) in zip(python(tmp_path, UNSENDABLE)[0], said, strict=True):
         assert line.startswith(kind), line
