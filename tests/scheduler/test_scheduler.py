@@ -648,7 +648,7 @@ async def test_file_of_the_blob_store_is_never_given_away(world: World) -> None:
     assert path.exists()
 
 
-def test_site_worker_survives_a_child_that_is_gone() -> None:
+async def test_site_worker_survives_a_child_that_is_gone() -> None:
     child = FakeChild()
     child.die(0)
     worker = WorkerHandle(child, 1)  # type: ignore[arg-type]

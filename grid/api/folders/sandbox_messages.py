@@ -20,6 +20,7 @@ import inspect
 import os
 import re
 import shlex
+import sys
 from stat import S_ISDIR
 from types import FrameType
 from typing import Final
@@ -128,10 +129,13 @@ def no_network(session: bool) -> str:
     """Return the message for a missing network. `session` is True under `grid.connect`."""
     how = "grid.connect(network=True)" if session else "grid submit --network"
     allow = "grid leave; grid join -d --allow-network"
-    return (
+    text = (
         f"the sandbox has no network: ask for it with {how}. The job then runs only on machines "
         f"that allow network access (to allow it, type on the machine: {allow})"
     )
+    if "huggingface_hub" in sys.modules and not session:
+        text += ". A model needs no network if you send it with --file hf://ORG/MODEL"
+    return text
 
 
 def note(error: BaseException, setup: wire.Setup, session: bool) -> str:

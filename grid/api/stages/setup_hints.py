@@ -51,7 +51,7 @@ def add_hint(error: BaseException) -> None:
 
 
 def _hint(error: BaseException) -> str:
-    if isinstance(error, ModuleNotFoundError) and sys.modules.get(error.name or "") is not None:
+    if type(error) is ModuleNotFoundError and sys.modules.get(error.name or "") is not None:
         return (
             f"the script has imported {error.name}, but the worker can't. "
             "If the script installs an import hook or creates the module"

@@ -121,6 +121,9 @@ class _Chooser:
             return Choice(resolver)
         resolver.settings = self._settings()
         packages = self._add_named(self._pins()) if is_named else []
+        if self._files and not header.exists:
+            for environment in [*filter(_is_chosen, self._environments)][:1]:
+                packages = self._as_installed(packages, environment)
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
         may_run = not is_certain and absent.keys().isdisjoint(wanted.eager)
@@ -332,12 +335,13 @@ class _Chooser:
                 if self._absent_from(found, absent, environment):
                     continue
             if environment is not None and not source.is_lock:
-                found = self._without_namesakes(found, environment)
+                found = self._as_installed(found, environment)
             self._notes.append(f"packages come from {os.path.relpath(source.path)}")
             if environment is not None and _is_chosen(environment):
                 self._compare(found, environment)
             return found
-        if environment is not None:
+        # The packages that happen to lie beside peergrid are no substitute for the project's.
+        if environment is not None and (failure is None or _is_chosen(environment)):
             return self._from_environment(environment, absent, failure)
         if failure is not None:
             raise failure
@@ -368,13 +372,18 @@ class _Chooser:
                     f"but {environment.environment.prefix} has {installed.version}"
                 )
 
-    def _without_namesakes(self, found: list[Package], environment: Installed) -> list[Package]:
-        """Replace public packages by installed ones that only share their names.
+    def _as_installed(self, found: list[Package], environment: Installed) -> list[Package]:
+        """Replace packages by installed ones that have the same names but other code.
 
-        A requirements file doesn't tell if the user has installed it with `pip --index-url`.
+        A requirements file doesn't tell if the user has installed it with `pip --index-url`, nor
+        which commit a Git branch had at that time.
         """
-        public = {each.name for each in found if self._resolver.is_default(each)}
-        own = environment.private(public, self._resolver)
+        names = {
+            each.name
+            for each in found
+            if self._resolver.is_default(each) or environment.has_other_commit(each)
+        }
+        own = environment.private(names - self._specified, self._resolver)
         replaced = {package.name for package in own}
         return [*(each for each in found if each.name not in replaced), *own]
 
@@ -436,7 +445,8 @@ def _is_chosen(installed: Installed) -> bool:
     """Return whether the user works in an environment, which is not just peergrid's own."""
     prefix = installed.environment.prefix
     active = (os.environ.get("VIRTUAL_ENV"), os.environ.get("CONDA_PREFIX"))
-    return str(prefix) != sys.prefix or sys.prefix in active
+    is_near = Path.cwd().is_relative_to(prefix.parent) and prefix.name == ".venv"
+    return str(prefix) != sys.prefix or sys.prefix in active or is_near
 
 
 def _requirements(texts: Sequence[str], folder: Path) -> list[str]:

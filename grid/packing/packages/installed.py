@@ -75,6 +75,15 @@ class Installed:
         top = module.partition(".")[0]
         return any(top in provided.modules_in(Path(site)) for site in self.environment.sites)
 
+    def has_other_commit(self, package: Package) -> bool:
+        """Return whether a package from Git is installed from the same branch at another commit."""
+        each, wanted = self.distributions.get(package.name), package.entry.get("vcs", {})
+        found = json.loads((each and each.read_text("direct_url.json")) or "{}").get("vcs_info")
+        return bool(wanted and found) and (
+            found.get("requested_revision") == wanted.get("requested-revision")
+            and found.get("commit_id") != wanted["commit-id"]
+        )
+
     def versions(self) -> list[Package]:
         """Return the installed versions, in the form of preferences for the resolver."""
         return [

@@ -228,7 +228,6 @@ class Resolver:
             found = self._compile(request, as_pip)
             if any(self._is_namesake(each, extra) for each in found if self.is_default(each)):
                 raise
-            return found
         taken = [package for package in found if package.index and not self.is_default(package)]
         if taken and self._are_public(taken):
             return self._compile(request, variables)

@@ -15,6 +15,7 @@ import grid
 from grid.data.sql import convert, readers, text
 from grid.data.sql.engine import local
 from grid.packing import implied
+from grid.packing.packages.resolver import name_of
 
 pytestmark = pytest.mark.usefixtures("here")
 
@@ -298,4 +299,4 @@ def test_only_strings_in_place_of_tables_are_paths() -> None:
 )
 def test_script_that_uses_sql_gets_its_packages(code: str, packages: list[str]) -> None:
     write("job.py", code)
-    assert [each.name for each in implied.requirements([Path("job.py")])] == packages
+    assert [*map(name_of, implied.requirements([Path("job.py")]))] == packages

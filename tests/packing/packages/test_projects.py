@@ -1,6 +1,7 @@
 """Tests that a script without a header gets the versions of its project or environment."""
 
 import os
+import subprocess
 import sys
 
 import pytest
@@ -245,3 +246,24 @@ def test_synced_project_whose_index_is_out_of_reach(desk, tmp_path, monkeypatch)
         desk.uv("sync", "--python", sys.executable)
     monkeypatch.setenv("UV_HTTP_RETRIES", "0")
     assert desk.packages("import acme") == {"acme": "office"}
+
+
+def test_missing_password_stops_the_job_although_peergrid_has_a_namesake(desk, tmp_path):
+    with serve(tmp_path / "locked", password="opensesame") as index:
+        desk.project("trio", more=pinned_to(index.url).replace("acme", "trio"))
+        assert "401" in str(desk.refused("import trio"))
+
+
+def test_r_keeps_a_package_that_was_installed_from_a_private_index(desk, company):
+    environment(desk, "--index", company.url, "acme")
+    desk.write("needs.txt", "acme==1.0")
+    assert desk.packages("import acme", requirements=["needs.txt"]) == {"acme": "company"}
+
+
+def test_git_branch_stays_at_the_installed_commit(desk, tmp_path):
+    git = "git init -q; git add .; git -c user.name=a -c user.email=a@a.test commit -qmx"
+    folder = write_project(tmp_path / "repository", "first")
+    subprocess.run(git, shell=True, cwd=folder, check=True)
+    environment(desk, "-r", desk.write("requirements.txt", f"acme @ git+{folder.as_uri()}"))
+    subprocess.run(git, shell=True, cwd=write_project(folder, "second"), check=True)
+    assert desk.packages("import acme") == {"acme": "first"}
