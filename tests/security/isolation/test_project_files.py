@@ -19,6 +19,7 @@ NAMES = [
     "requirements.txt",
     "requirements-dev.txt",
     "pylock.toml",
+    "setup.py",
     "job.py.lock",
     ".python-version",
     ".venv/bin/python",
