@@ -1,9 +1,8 @@
 """Real peers that can't start a job. `tests/simulations/test_takeover.py` has many more cases."""
 
-import socket
-
 import pytest
 
+from tests.doubles.packages import wheel
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import runs, until
 from tests.e2e.survival import jobs
@@ -16,23 +15,21 @@ HEADER = '# /// script\n# dependencies = ["tinypackage"]\n# ///\nimport tinypack
 
 
 @pytest.fixture
-def indexes(tmp_path):
-    """Return uv's settings for a machine that reaches the package index, and for one that
-    doesn't.
-    """
+def online(tmp_path):
+    """Return uv's settings for a machine that has the package."""
     (tmp_path / "index").mkdir()
     make_wheel(tmp_path, "tinypackage", "ANSWER = 42\n")
-    online = {"UV_FIND_LINKS": str(tmp_path), "UV_DEFAULT_INDEX": (tmp_path / "index").as_uri()}
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        offline = {
-            "UV_DEFAULT_INDEX": f"http://127.0.0.1:{closed.getsockname()[1]}/simple",
-            "UV_HTTP_RETRIES": "0",
-        }
-        yield (
-            online | {"UV_CACHE_DIR": str(tmp_path / "cache")},
-            offline | {"UV_CACHE_DIR": str(tmp_path / "empty")},
-        )
+    return {
+        "UV_FIND_LINKS": str(tmp_path),
+        "UV_DEFAULT_INDEX": (tmp_path / "index").as_uri(),
+        "UV_CACHE_DIR": str(tmp_path / "cache"),
+    }
+
+
+def keep_from_installing(peer):
+    """Put a file in the place of the peer's folder for environments."""
+    (peer.home / "envs").rmdir()
+    (peer.home / "envs").touch()
 
 
 def start(grid, name, variables, *words):
@@ -47,26 +44,26 @@ def explained(peer, job):
     )
 
 
-def test_a_job_waits_on_machines_without_an_index_until_one_with_an_index_joins(
-    grid, indexes, tmp_path
-):
-    (online, offline), gate = indexes, Gate(tmp_path / "gate")
+def test_a_job_waits_on_machines_that_cannot_install_it_until_another_joins(grid, online, tmp_path):
+    gate = Gate(tmp_path / "gate")
     laptop = start(grid, "laptop", online)
-    one, two = (start(grid, name, offline, laptop.invite) for name in ("one", "two"))
+    one, two = (start(grid, name, online, laptop.invite) for name in ("one", "two"))
     jobs.see_each_other([laptop, one, two])
+    keep_from_installing(one)
+    keep_from_installing(two)
     done = laptop(
         "submit", "-d", "--replicas", "3", *gate.options, laptop.script(HEADER + SCRIPT), **online
     )
     job = done.out.strip()
     assert done.status == 0
     assert "Leave this machine on" in done.err
-    assert "can't start the job: the job's environment can't be built" in done.err
+    assert "can't start the job: no environments can be stored" in done.err
     assert "you can close" not in done.err
     until(lambda: gate.seen(laptop.id), "the script runs")
     laptop.kill()
     gate.open()
     until(
-        lambda: "environment can't be built" in explained(one, job),
+        lambda: "no environments can be stored" in explained(one, job),
         "the job waits, and says for what",
     )
     late = start(grid, "late", online, one.invite)
@@ -74,13 +71,12 @@ def test_a_job_waits_on_machines_without_an_index_until_one_with_an_index_joins(
     assert one.show(job)["leader"] == late.id
 
 
-def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, indexes, tmp_path):
-    (online, _), gate = indexes, Gate(tmp_path / "gate")
+def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, online, tmp_path):
+    gate = Gate(tmp_path / "gate")
     laptop = start(grid, "laptop", online)
     broken, sound = (start(grid, name, online, laptop.invite) for name in ("broken", "sound"))
     jobs.see_each_other([laptop, broken, sound])
-    (broken.home / "envs").rmdir()
-    (broken.home / "envs").touch()  # This file blocks the environments' folder.
+    keep_from_installing(broken)
     accepted = laptop(
         "submit", "-d", "--json", *gate.options, laptop.script(HEADER + SCRIPT), **online
     ).json
@@ -91,10 +87,10 @@ def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, in
     assert broken.show(accepted["job"])["leader"] == sound.id
 
 
-def test_a_job_whose_packages_no_machine_can_install_fails(grid, indexes):
-    online, offline = indexes
-    laptop = start(grid, "laptop", offline)
-    jobs.see_each_other([laptop, start(grid, "desk", offline, laptop.invite)])
-    done = laptop("submit", laptop.script(HEADER), **online)
+def test_a_job_whose_packages_no_machine_can_install_fails(grid, online, tmp_path):
+    laptop = start(grid, "laptop", online)
+    jobs.see_each_other([laptop, start(grid, "desk", online, laptop.invite)])
+    foreign = wheel(tmp_path / "wheels", "foreign", tag="py3-none-win_amd64")
+    done = laptop("submit", "--with", str(foreign), laptop.script("import foreign"), **online)
     assert done.status == 125
     assert "the job's environment can't be built" in done.error
