@@ -28,6 +28,17 @@ def _set_debug(value: bool) -> bool:
     return value
 
 
+def requirements_option(panel: str | None = None) -> Any:
+    """Return the option `-r`. `panel` is the heading under which the help lists it."""
+    return typer.Option(
+        "--requirements",
+        "-r",
+        metavar="FILE",
+        help="Install the packages in this requirements file. Repeatable.",
+        rich_help_panel=panel,
+    )
+
+
 Json = Annotated[
     bool,
     typer.Option("--json", help="Print the output as JSON.", callback=_set_json, is_eager=True),

@@ -28,7 +28,7 @@ import typer
 
 from cli.display.console import console
 from cli.errors import FAILED, Failure
-from cli.options import Debug, Module
+from cli.options import Debug, Module, requirements_option
 from grid.api.session.launch import OWN_PYTHON
 from grid.ipc.errors import PackError
 
@@ -52,15 +52,7 @@ def run(
             "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
         ),
     ] = None,
-    requirements: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--requirements",
-            "-r",
-            metavar="FILE",
-            help="Install the packages in this requirements file. Repeatable.",
-        ),
-    ] = None,
+    requirements: Annotated[list[str] | None, requirements_option()] = None,
     debug: Debug = False,
 ) -> None:
     """Run a script on this machine only, with the packages that it declares."""
@@ -114,8 +106,16 @@ def _prepare(
     lacking = {
         name: where for name, where in found.foreign.items() if not find_spec(name.split(".")[0])
     }
-    wanted = Wanted(script, header, options, needed, lacking, any_python=False)
-    wanted.conditional, wanted.eager = found.conditional, found.eager
+    wanted = Wanted(
+        script,
+        header,
+        options,
+        needed,
+        lacking,
+        any_python=False,
+        conditional=found.conditional,
+        eager=found.eager,
+    )
     choice = choose(wanted)
     if not choice.packages:
         return sys.executable, found

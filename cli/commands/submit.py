@@ -39,7 +39,7 @@ from cli.display.verify import checked_mode
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json, Module, Overwrite
+from cli.options import Debug, Json, Module, Overwrite, requirements_option
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.peer.home import Home, parse_duration, parse_size
@@ -102,16 +102,7 @@ def submit(
             rich_help_panel=ENVIRONMENT,
         ),
     ] = None,
-    requirements: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--requirements",
-            "-r",
-            metavar="FILE",
-            help="Install the packages in this requirements file. Repeatable.",
-            rich_help_panel=ENVIRONMENT,
-        ),
-    ] = None,
+    requirements: Annotated[list[str] | None, requirements_option(ENVIRONMENT)] = None,
     env: Annotated[
         list[str] | None,
         typer.Option(

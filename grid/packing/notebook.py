@@ -26,6 +26,7 @@ from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
 from grid.packing import archive as pack_archive
 from grid.packing import imports, libraries
+from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
 from grid.worker.processes.environment import REFUSED
@@ -126,8 +127,7 @@ def _lock(
 
 def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> None:
     """Add the modules in one folder of `sys.path`, except those that an earlier folder shadows."""
-    # The second test skips a checkout of peergrid itself, which every machine has already.
-    if not folder.is_dir() or (folder / "grid" / "peer" / "peer.py").exists():
+    if not folder.is_dir() or is_peergrid(folder):
         return
     known = {name.partition("/")[0] for name in modules}
     for entry in sorted(folder.iterdir()):

@@ -147,9 +147,17 @@ def pack(
     for word in args:
         collector.take_argument(word)
     needed = implied.requirements(code)
-    wanted = Wanted(path, header, options, needed, found.foreign, found.mentioned)
-    wanted.conditional, wanted.eager = found.conditional, found.eager
-    wanted.typed = collector.typed if module else ""
+    wanted = Wanted(
+        path,
+        header,
+        options,
+        needed,
+        found.foreign,
+        found.mentioned,
+        typed=collector.typed if module else "",
+        conditional=found.conditional,
+        eager=found.eager,
+    )
     shipment = pack_packages(wanted, staging, cache, peers_index)
     notes = [*shipment.notes, *found.notes]
     words = dict.fromkeys(word.partition("=")[0] for word in args)

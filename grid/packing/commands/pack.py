@@ -185,8 +185,16 @@ def _python_needs(
                 "have the script call grid.map, and submit it by itself",
             )
     shown = Path(os.path.relpath(script))
-    wanted = Wanted(shown, header, options, (), found.foreign, found.mentioned)
-    wanted.conditional, wanted.eager = found.conditional, found.eager
+    wanted = Wanted(
+        shown,
+        header,
+        options,
+        (),
+        found.foreign,
+        found.mentioned,
+        conditional=found.conditional,
+        eager=found.eager,
+    )
     return merged, wanted, found
 
 
