@@ -36,6 +36,7 @@ from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.peer.home import Home, parse_size
+from grid.protocol import features
 
 SCRIPT = """# /// script
 # dependencies = {requirements}
@@ -222,6 +223,7 @@ def _run_on_grid(
                 submission = pack_job(Job(script, [], options, None, False, None), staging) | {
                     "lay_out": False
                 }
+            submission["needs"] = [*submission.get("needs", ()), features.TABLES]
             console.busy("Handing the query to the grid")
             outcome = follower.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

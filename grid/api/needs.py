@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from grid.api.session.current import current
 
-GPUS, SETUP = "gpus", "setup"
+GPUS, SETUP, TABLES = "gpus", "setup", "tables"
 """The names of features in `grid.protocol.features`. Users' processes don't import that package."""
 
 

@@ -75,6 +75,11 @@ SETUP: Final = "setup"
 MODELS: Final = "models"
 """The peer presents a job's models as a Hugging Face cache. See `grid.worker.model_cache`."""
 
+TABLES: Final = "tables"
+"""The peer's workers read files and queries by the rules of release 0.6, and know the tasks that
+`grid.sql` has submitted since then.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -92,6 +97,7 @@ ABILITIES: Final[dict[str, str]] = {
     IMPORT_PATH: "run a module with -m, or code that lies outside the script's folder",
     SETUP: "run jobs that call `grid.setup`",
     MODELS: "load models that travel with a job",
+    TABLES: "run SQL queries that were submitted with release 0.6 or later",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -23,7 +23,7 @@ without DataFusion and pyarrow. Those two packages are therefore imported only i
 
 DATAFUSION = 55
 """The major version of DataFusion whose serialized plans `plan.py` understands."""
-REQUIREMENTS = (f"datafusion=={DATAFUSION}.*", "pyarrow>=22")
+REQUIREMENTS = (f"datafusion=={DATAFUSION}.*", "pyarrow>=22", "sqlglot==30.41.*")
 """The packages that are installed automatically for a job that uses SQL."""
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""

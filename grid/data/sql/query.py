@@ -25,6 +25,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
+from grid.api.needs import TABLES, need
 from grid.api.session.current import current, is_embedded
 from grid.data.sql import (
     DATAFUSION,
@@ -123,6 +124,7 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str,
     """
     _check_installed()
     _check_supported(text)
+    need(TABLES)
     return gather(text, given, read)
 
 

@@ -21,6 +21,22 @@ NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 
 
 @dataclass(frozen=True)
+class Reader:
+    """The instructions in a call such as `read_csv('a.txt', header = false)`.
+
+    A table that is named by its path alone has the default `Reader`, so all is guessed.
+    """
+
+    format: str = ""
+    """One of "csv", "json", "parquet" and "xlsx", or "" if the query doesn't name the format."""
+    options: dict[str, Any] = field(default_factory=dict)
+    """The call's keyword arguments, by their lower-case names. They have not been checked.
+
+    A value is a string, a number, a boolean, None, or a list or dict of such values.
+    """
+
+
+@dataclass(frozen=True)
 class Table:
     """A list of Parquet files that a query reads as one table, or else the definition of a view.
 

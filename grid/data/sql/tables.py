@@ -21,7 +21,7 @@ from grid.data.sql import convert, formats, readers
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.result import Result
-from grid.data.sql.table import Table, hive_partitions, merged, parts_of
+from grid.data.sql.table import Reader, Table, hive_partitions, merged, parts_of
 from grid.ipc import patterns
 
 FRAME_ROWS = 65536
@@ -36,12 +36,12 @@ A full cache takes a few megabytes.
 """
 
 
-def resolve(name: str, source: Any, query: str = "") -> Table:
+def resolve(name: str, source: Any, query: str = "", reader: Reader | None = None) -> Table:
     """Return the `Table` for `source`, which the user passed as the table `name`.
 
-    If `query` is given, the table may omit columns and rows that the query doesn't need. Raises
-    FileNotFoundError if a path matches nothing, TypeError for an unsupported kind of source, and
-    SqlError if the data can't be read.
+    If `query` is given, the table may omit columns and rows that the query doesn't need. `reader`
+    overrides what would be guessed about files. Raises FileNotFoundError if a path matches nothing,
+    TypeError for an unsupported kind of source, and SqlError if the data can't be read.
     """
     if isinstance(source, Table):
         return source

@@ -12,8 +12,8 @@ what can be imported:
 - The standard library, plus either the job's environment (`site=FOLDER`, `prefix=FOLDER`) or the
   import path of the user's own process (`path=FOLDER`).
 - The `grid` package, always from the daemon's installation. `grid=FOLDER` names its parent folder.
-- `cloudpickle`, `msgspec` and `fsspec` from the daemon's installation, but only if the job's
-  environment lacks them (`fallback=NAME=FOLDER`).
+- `cloudpickle`, `msgspec`, `fsspec` and `sqlglot` from the daemon's installation, but only if the
+  job's environment lacks them (`fallback=NAME=FOLDER`).
 
 The -S option stops Python from running the `site` module, so this script does that module's work
 itself. Interpreters that a job starts through multiprocessing get the same imports (see

@@ -34,7 +34,7 @@ def libraries() -> dict[str, Path]:
     A job uses these copies of the libraries only if its own environment lacks them.
     """
     found = {"grid": Path(__file__).parents[2]}
-    for name in ("cloudpickle", "msgspec", "fsspec"):
+    for name in ("cloudpickle", "msgspec", "fsspec", "sqlglot"):
         spec = importlib.util.find_spec(name)
         assert spec is not None, f"{name} is not installed"
         assert spec.origin is not None, f"the package {name} has no location on disk"
