@@ -23,7 +23,7 @@ from typing import Any
 
 import grid
 from grid.data.sql import plan, runtime_filters
-from grid.data.sql.engine import local, resources, session
+from grid.data.sql.engine import catalog, local, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage
@@ -87,7 +87,7 @@ def plan_query(
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
         paths = [local.parquet(file, folder) for table in tables.values() for file in table.files]
-        size, huge = session.register(context, tables, paths, folder, query)
+        size, huge = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})

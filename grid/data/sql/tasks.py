@@ -14,7 +14,7 @@ from pathlib import Path
 
 from grid.api.errors import GridError
 from grid.data.sql import errors, plan, shuffle
-from grid.data.sql.engine import local, resources, session
+from grid.data.sql.engine import catalog, local, resources, session
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result
@@ -115,7 +115,7 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         import pyarrow as pa
 
         paths = [os.path.abspath(file) for table in tables.values() for file in table.files]
-        huge = session.register(context, tables, paths, folder, query).huge
+        huge = catalog.register(context, tables, paths, folder, query).huge
         frame = session.frame_of(context, query, tables, huge)
         physical = frame.execution_plan()
         schema = pa.schema((each.name, plain(each.type)) for each in frame.schema())

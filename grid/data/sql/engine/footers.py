@@ -1,6 +1,6 @@
 """Answers questions about a Parquet file from the statistics in its footer, without reading rows.
 
-`session.py` uses the answers to estimate a query's size and to avoid two kinds of wrong result:
+`catalog.py` uses the answers to estimate a query's size and to avoid two kinds of wrong result:
 sums that overflow, and NaNs that go unnoticed. Each `footer` is a `pyarrow.parquet.FileMetaData`.
 """
 

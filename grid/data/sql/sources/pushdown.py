@@ -22,7 +22,7 @@ from decimal import Decimal
 from typing import Any
 
 from grid.data.sql import text
-from grid.data.sql.engine import local, session
+from grid.data.sql.engine import catalog, local, session
 from grid.data.sql.sources.databases import Described, Statement
 from grid.data.sql.table import Table
 
@@ -57,7 +57,7 @@ def plan_reads(
             key: table for key, table in tables.items() if key not in asked and not table.view
         }
         paths = [local.parquet(file, folder) for table in others.values() for file in table.files]
-        session.register(context, others, paths, folder)
+        catalog.register(context, others, paths, folder)
         session.register_views(context, tables)
         plan = session.frame_of(context, query, tables).optimized_logical_plan()
         queries = [query, *(table.view[0] for table in tables.values() if table.view)]
