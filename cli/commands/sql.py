@@ -54,8 +54,8 @@ TABLE = """Give a table a name. PATH is a file, folder or pattern on this machin
 (Parquet, CSV, JSON, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
 FORMAT = (
-    "One of table, csv, json or parquet. The default follows the suffix of -o. Without -o, "
-    "it is table on a terminal and csv otherwise."
+    "One of table, csv, json, parquet or xlsx. The default follows the suffix of -o. "
+    "Without -o, it is table on a terminal and csv otherwise."
 )
 
 
@@ -66,6 +66,7 @@ class Format(enum.StrEnum):
     csv = "csv"
     json = "json"
     parquet = "parquet"
+    xlsx = "xlsx"
 
 
 def sql(
@@ -119,8 +120,10 @@ def run(
     `chosen` is a value of `Format`, "preview" for a shortened table, or "explain" for the query
     plan.
     """
-    suffix = Path(output).suffix if output and formats.codec_of(output) else ""
-    result = f"result.{chosen}{suffix}"
+    # The script's file has the suffixes of `output`, since they select compression and warnings.
+    suffix = f".{chosen}" if output and formats.of_path(output, "") == chosen else ""
+    suffix += Path(output).suffix if output and formats.codec_of(output) else ""
+    result = f"result{suffix}"
     env = {PARTITIONS_VARIABLE: str(partitions)} if partitions else {}
     with TemporaryFolder() as folder:
         script = Path(folder, "query.py").resolve()
@@ -168,8 +171,8 @@ def query_text(query: str) -> str:
 def _format(form: Format | None, output: str | None) -> str:
     """Choose the result's format. Raises UsageError if the result can't be written to `output`."""
     if output is None:
-        if form == Format.parquet and is_terminal(sys.stdout):
-            raise UsageError("Parquet is binary and can't be shown on a terminal", "add -o FILE")
+        if form in (Format.parquet, Format.xlsx) and is_terminal(sys.stdout):
+            raise UsageError(f"{form} is binary and can't be shown on a terminal", "add -o FILE")
         return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output) or output.endswith("/"):
         raise UsageError(
@@ -177,9 +180,13 @@ def _format(form: Format | None, output: str | None) -> str:
         )
     if "://" in output and not fs.is_url(output):
         raise UsageError(f"can't write to {output}", "name a file on this machine or in grid://")
+    try:
+        chosen = form.value if form else formats.of_output(output)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
     if not fs.is_url(output):
         Path(output).parent.mkdir(parents=True, exist_ok=True)
-    return form.value if form else formats.of_path(output)
+    return chosen
 
 
 def _run_here(script: Path, env: dict[str, str], result: str, output: str | None) -> int:

@@ -11,7 +11,8 @@ first:
    cuts it into stages wherever rows must move between tasks (`stages.py`), and adds filters that
    reduce this traffic (`runtime_filters.py`).
 3. Tasks run the stages (`tasks.py`) and pass rows on as Arrow files (`shuffle.py`).
-4. The user gets a `Result` (`result.py`), which can be written in several formats (`formats.py`).
+4. The user gets a `Result` (`result.py`), which can be written in several formats (`formats.py`,
+   `workbook.py`).
 
 `engine/` sets DataFusion up inside a task, `text.py` examines the query's text, `errors.py` rewords
 DataFusion's errors, `progress.py` shows a progress bar, and `command.py` is the script behind the
@@ -23,7 +24,17 @@ without DataFusion and pyarrow. Those two packages are therefore imported only i
 
 DATAFUSION = 55
 """The major version of DataFusion whose serialized plans `plan.py` understands."""
-REQUIREMENTS = (f"datafusion=={DATAFUSION}.*", "pyarrow>=22", "sqlglot==30.41.*")
-"""The packages that are installed automatically for a job that uses SQL."""
+REQUIREMENTS = (
+    f"datafusion=={DATAFUSION}.*",
+    "pyarrow>=22",
+    "sqlglot==30.41.*",
+    "python-calamine>=0.3",
+    "xlsxwriter>=3.1",
+)
+"""The packages that are installed automatically for a job that uses SQL.
+
+The last two read and write workbooks. They are small, and a folder or a computed path doesn't show
+in advance whether they will be needed.
+"""
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""

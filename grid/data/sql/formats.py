@@ -2,7 +2,7 @@
 
 The output formats are Parquet, Arrow, CSV, TSV, JSON Lines and an aligned table for people to read.
 Each writer takes a `pyarrow.RecordBatchReader` and streams it, so the rows need not fit into
-memory.
+memory. Excel workbooks are written by `workbook.py`.
 
 Numbers are written with all their digits. In CSV, a null is an empty field and an empty string is a
 pair of quotes.
@@ -14,6 +14,7 @@ import contextlib
 import functools
 import itertools
 import os
+import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import PurePath
@@ -30,8 +31,22 @@ SUFFIXES = {
     **dict.fromkeys((".arrow", ".feather", ".ipc"), "arrow"),
     ".csv": "csv",
     ".tsv": "tsv",
+    **dict.fromkeys((".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"), "xlsx"),
 }
+UNWRITABLE = {
+    ".xls": "Excel 97 workbooks",
+    ".xlsb": "binary Excel workbooks",
+    ".xlsm": "Excel workbooks with macros",
+    ".ods": "OpenDocument spreadsheets",
+    ".orc": "ORC files",
+    ".avro": "Avro files",
+    ".zip": "ZIP archives",
+    **dict.fromkeys((".sqlite", ".sqlite3", ".db", ".duckdb"), "databases"),
+}
+"""The formats that people ask for and that we can't write. Other unknown suffixes mean CSV."""
 CODECS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd", ".lz4": "lz4", ".xz": "xz"}
+FORMULA = r"^(=|[-+@][A-Za-z][\w.]*[(|])"
+"""Matches text that a spreadsheet runs: `=A1`, or a call such as `+SUM(`, but no phone number."""
 ROW_GROUP_BYTES = 16 << 20
 """The in-memory size of a Parquet row group, which is the smallest unit that a task can read."""
 MEASURED_ROWS = 1000
@@ -49,10 +64,24 @@ def codec_of(path: str | os.PathLike[str]) -> str | None:
     return CODECS.get(_name(path).suffix.lower())
 
 
+def _suffix(path: str | os.PathLike[str]) -> str:
+    name = _name(path)
+    return (name.with_suffix("") if codec_of(name) else name).suffix.lower()
+
+
 def of_path(path: str | os.PathLike[str], default: str = "csv") -> str:
     """Return the format that the suffix of `path` indicates, ignoring a compression suffix."""
-    name = _name(path)
-    return SUFFIXES.get((name.with_suffix("") if codec_of(name) else name).suffix.lower(), default)
+    return SUFFIXES.get(_suffix(path), default)
+
+
+def of_output(path: str | os.PathLike[str]) -> str:
+    """Return the format in which to write `path`. Raises ValueError if we can't write it."""
+    if name := UNWRITABLE.get(_suffix(path)):
+        raise ValueError(
+            f"{name} ({_suffix(path)}) can't be written. Name a file that ends in .xlsx, .csv, "
+            ".json or .parquet"
+        )
+    return of_path(path)
 
 
 @contextlib.contextmanager
@@ -109,7 +138,7 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
     import pyarrow.compute as pc
 
     def cells(column: Any) -> Any:
-        texts = _texts(column)
+        texts = as_text(column)
         if (
             not _is_number(column.type)
             and pc.any(odd := pc.match_substring_regex(texts, f'^$|["\r\n{delimiter}]')).as_py()
@@ -127,6 +156,36 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
         out.write("\n".join([*lines.to_pylist(), ""]).encode())
 
 
+def watched_for_formulas(reader: Any) -> Any:
+    """Return a reader of the same rows that warns of the first text that looks like a formula.
+
+    A spreadsheet runs such text when it opens a CSV file, even if the text is in quotes.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    def warn(name: str, column: Any) -> bool:
+        if column.type not in (pa.string(), pa.large_string(), pa.string_view()):
+            return pa.types.is_dictionary(column.type) and warn(name, column.dictionary_decode())
+        texts = column.cast(pa.large_string())
+        if found := texts.filter(pc.match_substring_regex(texts, FORMULA))[:1].to_pylist():
+            print(
+                f"warning: the column {_shown(name)} has the text {found[0][:50]!r}, which a "
+                "spreadsheet would run as a formula. To keep it text there, write an .xlsx file",
+                file=sys.stderr,
+            )
+        return bool(found)
+
+    def batches() -> Iterator[Any]:
+        names = reader.schema.names
+        warned = any(warn(name, pa.array([name])) for name in names)
+        for batch in reader:
+            warned = warned or any(map(warn, names, batch.columns))
+            yield batch
+
+    return pa.RecordBatchReader.from_batches(reader.schema, batches())
+
+
 def write_json(reader: Any, out: IO[bytes]) -> None:
     """Write the rows as JSON Lines, with one object for each row."""
     import pyarrow as pa
@@ -134,7 +193,7 @@ def write_json(reader: Any, out: IO[bytes]) -> None:
     names = reader.schema.names
     for batch in reader:
         columns = [
-            (_texts(column) if pa.types.is_temporal(column.type) else column).to_pylist()
+            (as_text(column) if pa.types.is_temporal(column.type) else column).to_pylist()
             for column in batch.columns
         ]
         out.write(
@@ -191,7 +250,7 @@ def _is_number(kind: Any) -> bool:
     return bool(types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind))
 
 
-def _texts(column: Any) -> Any:
+def as_text(column: Any) -> Any:
     """Convert an Arrow column to strings. Nulls remain null."""
     import pyarrow as pa
     import pyarrow.compute as pc
@@ -238,7 +297,7 @@ def _texts(column: Any) -> Any:
 def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
     for batch in batches:
         yield from zip(
-            *(map(_shown, _texts(column).to_pylist()) for column in batch.columns), strict=True
+            *(map(_shown, as_text(column).to_pylist()) for column in batch.columns), strict=True
         )
 
 

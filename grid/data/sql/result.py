@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import grid
-from grid.data.sql import formats, shuffle
+from grid.data.sql import formats, shuffle, workbook
 from grid.data.sql.engine import local
 from grid.data.sql.shuffle import Piece
 
@@ -83,17 +83,22 @@ class Result:
         `path` is a local path, or a `grid://` URL in the grid's shared file system. If `path` ends
         in `.gz`, `.bz2`, `.xz`, `.zst` or `.lz4`, the file is compressed.
 
-        `format` is "parquet", "arrow", "csv", "tsv", "json" (one object per line) or "table"
-        (aligned text). By default the file's suffix selects the format, and an unknown suffix means
-        CSV. Raises ValueError for any other `format`.
+        `format` is "parquet", "arrow", "csv", "tsv", "json" (one object per line), "xlsx" or
+        "table" (aligned text). By default the file's suffix selects the format, and an unknown
+        suffix means CSV. Raises ValueError for any other `format`, and for the suffix of a format
+        that can't be written, such as `.xls`. Raises SqlError if the rows don't fit a workbook.
         """
-        chosen = format or formats.of_path(path)
-        if chosen not in formats.WRITERS:
-            raise ValueError(
-                f"{chosen!r} is not a known format: choose one of {', '.join(formats.WRITERS)}"
-            )
+        chosen = format or formats.of_output(path)
+        if chosen not in (known := [*formats.WRITERS, "xlsx"]):
+            raise ValueError(f"{chosen!r} is not a known format: choose one of {', '.join(known)}")
+        rows = self.batches()
+        if chosen == "xlsx":
+            workbook.write(rows, len(self), path)
+            return
+        if chosen in ("csv", "tsv") and chosen == formats.of_path(path, ""):
+            rows = formats.watched_for_formulas(rows)
         with formats.created(path) as out:
-            formats.WRITERS[chosen](self.batches(), out)
+            formats.WRITERS[chosen](rows, out)
 
     def preview(self, rows: int = ROWS_SHOWN) -> str:
         """Return the first `rows` rows as aligned text, followed by the number of rows."""

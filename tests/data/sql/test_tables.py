@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import grid
-from grid.data.sql import convert, readers, text
+from grid.data.sql import REQUIREMENTS, convert, readers, text
 from grid.data.sql.engine import local
 from grid.packing import implied
 from grid.packing.packages.resolver import name_of
@@ -292,8 +292,8 @@ def test_only_strings_in_place_of_tables_are_paths() -> None:
 @pytest.mark.parametrize(
     ("code", "packages"),
     [
-        ("import grid as g\ng.sql(q).to_polars()", ["datafusion", "pyarrow", "polars"]),
-        ("from grid import map, sql", ["datafusion", "pyarrow"]),
+        ("import grid as g\ng.sql(q).to_polars()", [*map(name_of, REQUIREMENTS), "polars"]),
+        ("from grid import map, sql", [*map(name_of, REQUIREMENTS)]),
         ("import grid, duckdb\nduckdb.sql(q).to_pandas()", []),
     ],
 )
