@@ -23,6 +23,7 @@ from grid.data.sql import formats, progress, readers, text
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
+from grid.data.sql.reading import blocks, csv_files, json_files, schemas
 from grid.data.sql.table import Table, check_spelling
 
 TASK_BYTES = 32 << 20
@@ -51,16 +52,26 @@ class Converted(NamedTuple):
 
 
 def to_table(
-    name: str, kind: str, files: Sequence[grid.File], partitions: dict[str, list[Any]], query: str
+    name: str,
+    kind: str,
+    files: Sequence[grid.File],
+    partitions: dict[str, list[Any]],
+    query: str,
+    options: dict[str, Any] | None = None,
 ) -> Table:
     """Convert `files`, whose format is `kind`, and return them as the table `name`.
 
     `partitions` has the columns that come from folder names, with a value for each file. A large
-    table may omit columns and rows that `query` doesn't need. Raises SqlError if the files can't be
-    read or don't fit together.
+    table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
+    `read_csv(...)`. Raises SqlError if the files can't be read or don't fit together.
     """
     whole = [
-        Chunk(file, kind, {key: values[at] for key, values in partitions.items()})
+        Chunk(
+            file,
+            kind,
+            {key: values[at] for key, values in partitions.items()},
+            options=options or {},
+        )
         for at, file in enumerate(files)
     ]
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
@@ -98,12 +109,12 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     return Table([result.file for result in results if result.file is not None])
 
 
-def _widest(schemas: list[Any], kind: str) -> Any:
+def _widest(found: list[Any], kind: str) -> Any:
     # Column names that differ only in case are normally an error. JSON is exempt, because its rows
     # need not all have the same keys.
     if kind != "json":
-        check_spelling(schemas)
-    return readers.widest(schemas)
+        check_spelling(found)
+    return schemas.widest(found)
 
 
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
@@ -120,9 +131,10 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
     with file.open("rb") as data:
         first = data.readline(readers.BLOCK_BYTES)
         is_header = (
-            first.endswith(b"\n") and first.strip() and not readers.DELIMITER_LINE.match(first)
+            first.endswith(b"\n") and first.strip() and not csv_files.DELIMITER_LINE.match(first)
         )
-        if not is_header or not readers.is_record(first, chunk.kind):
+        is_record = json_files.is_record if chunk.kind == "json" else csv_files.is_record
+        if not is_header or not is_record(first):
             yield chunk
             return
         start = 0
@@ -165,16 +177,16 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
     with local.scratch() as folder:
         import pyarrow as pa
 
-        blocks = (block for chunk in chunks for block in readers.read(chunk, schema))
-        head = list(itertools.islice(blocks, 1))
+        read = (block for chunk in chunks for block in blocks.read(chunk, schema))
+        head = list(itertools.islice(read, 1))
         written = needed = (
-            readers.widest([block.schema for block in head]) if schema is None else schema
+            schemas.widest([block.schema for block in head]) if schema is None else schema
         )
         is_whole = True
 
         def batches() -> Iterator[Any]:
             nonlocal needed, is_whole
-            for block in itertools.chain(head, blocks):
+            for block in itertools.chain(head, read):
                 if block.schema != needed:
                     needed = _widest([needed, block.schema], chunks[0].kind)
                 is_whole = (
@@ -183,7 +195,7 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
                     and (schema is not None or block.schema == written)
                 )
                 if is_whole:
-                    yield from readers.conformed(block, written).to_batches()
+                    yield from schemas.conformed(block, written).to_batches()
 
         try:
             formats.write_parquet(

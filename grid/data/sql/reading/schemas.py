@@ -1,0 +1,63 @@
+"""Combines the schemas of blocks and files, and casts blocks to the result."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+NO_MEMBER = "(empty)"
+"""The name of a dummy field for empty JSON objects, because Parquet can't store an empty struct."""
+
+
+def conformed(block: Any, schema: Any) -> Any:
+    """Cast the table `block` to `schema`. Columns that `block` lacks are filled with nulls."""
+    import pyarrow as pa
+
+    filled = {
+        name: column
+        for name, column in zip(block.schema.names, block.columns, strict=True)
+        if column.null_count < len(block)
+    }
+    columns = [
+        filled[each.name].cast(each.type)
+        if each.name in filled
+        else pa.nulls(len(block), each.type)
+        for each in schema
+    ]
+    return pa.table(columns, schema=schema)
+
+
+def widest(schemas: Sequence[Any]) -> Any:
+    """Return a schema that can hold the rows of all `schemas`.
+
+    Columns are matched by name. A column whose types are incompatible becomes text.
+    """
+    import pyarrow as pa
+
+    kinds: dict[str, Any] = {}
+    for schema in schemas:
+        for each in schema:
+            kinds[each.name] = _wider(kinds.get(each.name, pa.null()), each.type)
+    return pa.schema(kinds)
+
+
+def _wider(one: Any, other: Any) -> Any:
+    import pyarrow as pa
+
+    if pa.types.is_null(one):
+        one = other
+    if pa.types.is_struct(one) and pa.types.is_struct(other):
+        members = [member for member in widest([one, other]) if member.name != NO_MEMBER]
+        return pa.struct(members or {NO_MEMBER: pa.null()})
+    if pa.types.is_list(one) and pa.types.is_list(other):
+        return pa.list_(_wider(one.value_type, other.value_type))
+    if one == other:
+        return one
+    if {one, other} == {pa.date32(), pa.timestamp("us")}:
+        return pa.timestamp("us")
+    try:
+        return pa.unify_schemas(
+            [pa.schema({"": one}), pa.schema({"": other})], promote_options="permissive"
+        ).types[0]
+    except pa.ArrowException:
+        return pa.string()
