@@ -5,8 +5,8 @@ moves the data and recovers from failures. `query.py` drives a query through the
 first:
 
 1. Every table is turned into Parquet files. `sources/` handles databases, lake tables and views,
-   and `tables.py` handles files and data frames. `convert.py` and `reading/` convert CSV, JSON
-   and Arrow files. `table.py` defines the resulting `Table`.
+   and `tables.py` handles files (`files/`) and data frames. `convert.py` and `reading/` convert
+   CSV, JSON and Arrow files. `table.py` defines the resulting `Table`.
 2. A task plans the query (`planner.py`). It decodes DataFusion's plan (`plan.py`, `protobuf.py`),
    cuts it into stages wherever rows must move between tasks (`stages.py`), and adds filters that
    reduce this traffic (`runtime_filters.py`).

@@ -1,19 +1,16 @@
 """`Table`, the form in which every input of a SQL query reaches the planner.
 
-A table is a list of Parquet files. This module also derives extra columns from folder names such as
-`year=2024` (Hive partitioning), and merges the schemas of a table's files. It does no I/O.
+A table is a list of Parquet files. This module also merges the schemas of a table's files. It does
+no I/O.
 """
 
 from __future__ import annotations
 
-import contextlib
-import datetime
-import urllib.parse
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from grid.api.files import File, StoredFile
+from grid.api.files import File
 from grid.data.sql.errors import SqlError
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
@@ -59,52 +56,12 @@ class Table:
     """True if only views use this table, so that the user's query must not see it."""
     asked: str = ""
     """The SQL statement that fetched the rows, if they come from a database."""
-
-
-def parts_of(file: File) -> tuple[str, ...]:
-    """Return the components of a file's path, without downloading the file."""
-    return (
-        tuple((file.url or file.name).removeprefix("grid://").split("/"))
-        if isinstance(file, StoredFile)
-        else file.parts
-    )
-
-
-def hive_partitions(files: Sequence[File]) -> dict[str, list[Any]]:
-    """Derive columns from folder names such as `year=2024`. Each column has one value per file."""
-    rows = [
-        dict(part.split("=", 1) for part in parts_of(file)[:-1] if "=" in part[1:])
-        for file in files
-    ]
-    keys = dict.fromkeys(key for row in rows for key in row)
-    return {key: _typed([row.get(key, NULL_PARTITION) for row in rows]) for key in keys}
-
-
-def _typed(texts: list[str]) -> list[Any]:
-    """Parse values from folder names. They become integers if all of them are integers, dates if
-    all are dates, and text otherwise.
-    """
-
-    def parsed(parse: Callable[[str], Any]) -> list[Any]:
-        return [
-            None if text in (NULL_PARTITION, "NULL") else parse(urllib.parse.unquote(text))
-            for text in texts
-        ]
-
-    for parse in (_integer, datetime.date.fromisoformat):
-        with contextlib.suppress(ValueError):
-            return parsed(parse)
-    return parsed(str)
-
-
-def _integer(text: str) -> int:
-    """Parse an integer, or raise ValueError.
-
-    The value in `month=01` is an integer, but those in `zip=01234` and `id=1_2` are not.
-    """
-    if abs(int(text)) >= 1 << 63 or text not in (str(int(text)), f"{int(text):02}"):
-        raise ValueError(text)
-    return int(text)
+    paths: Sequence[str] = ()
+    """The path by which the user knows each entry of `files`, for messages. It may be empty."""
+    mixes: bool = False
+    """True if a column becomes text when its types in different files have no common type."""
+    is_rewritable: bool = False
+    """True if the script can answer `parquet.rewrite.Needed`, which earlier releases can't."""
 
 
 def plain(kind: Any) -> Any:

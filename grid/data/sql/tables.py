@@ -8,27 +8,30 @@ a database table, a Delta or Iceberg table, or a view.
 from __future__ import annotations
 
 import functools
-import glob
 import os
 import sys
 from typing import Any
 
 import grid
-from grid.api.files import StoredFile, script_folder
+from grid.api.files import StoredFile
 from grid.api.folders.unsent_messages import is_session
 from grid.api.session.current import current
-from grid.data.sql import convert, formats, readers
+from grid.data.sql import convert, formats
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
+from grid.data.sql.files import listing, partitions, signatures
 from grid.data.sql.result import Result
-from grid.data.sql.table import Reader, Table, hive_partitions, merged, parts_of
-from grid.ipc import patterns
+from grid.data.sql.table import Reader, Table, merged
 
 FRAME_ROWS = 65536
 """The number of rows in each slice of a data frame that is written to Parquet.
 
 Slicing gives a large frame several row groups, which different tasks can read.
 """
+FLAGS = ("filename", "hive_partitioning", "union_by_name")
+"""The options of `read_parquet`. The readers of other formats accept them too."""
+HEADS_MAX = 200
+"""The number of files whose first bytes one process examines. A larger table needs tasks for it."""
 COPIES_KNOWN_MAX = 50_000
 """The number of uploaded files that are remembered, so that later queries don't upload them again.
 
@@ -60,7 +63,8 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
             f"the table {name} is a {type(source).__name__}: give a path, files, "
             "a data frame or a query's result"
         )
-    return _of_files(name, [file for place in places for file in _files(place)], query)
+    found = [each for place in places for each in listing.find(place)]
+    return _of_files(name, found, query, reader or Reader())
 
 
 def shared(file: grid.File) -> grid.File:
@@ -84,97 +88,62 @@ def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
     return grid.store(path)
 
 
-def _files(place: str | os.PathLike[str]) -> list[grid.File]:
-    """Return the data files that a path, folder or pattern names.
-
-    A relative path is looked up in the working directory first, and then in the script's folder.
-    """
-    if isinstance(place, grid.File):
-        return [place]
-    given = os.path.expanduser(place)
-    is_relative = not os.path.isabs(given) and "://" not in given
-    bases = (
-        [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
-    )
-    # Try the text as a literal name before trying it as a pattern, since `a[1].csv` could be
-    # either.
-    for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):
-        try:
-            return _data_files(pattern, grid.files(pattern))
-        except FileNotFoundError as error:
-            missing = error
-    raise missing
-
-
-def _data_files(pattern: str, files: list[grid.File]) -> list[grid.File]:
-    """Return `files` without those that are not data, such as `_SUCCESS`, `_temporary/` or a
-    README.
-
-    If that leaves nothing, return all files. Raises SqlError if the files include a Delta or
-    Iceberg table. The data files of such a table also contain rows that were deleted or replaced.
-    """
-    if (
-        any(
-            "_delta_log" in parts_of(file) or file.name.endswith(".metadata.json") for file in files
-        )
-        and "json" not in pattern
-    ):
-        raise SqlError(
-            f"{pattern} holds a Delta or Iceberg table, whose files include old rows: "
-            "name the table's own folder"
-        )
-    named = {*os.path.abspath(patterns.split(pattern)[0]).split("/")}
-    shown = [
-        file
-        for file in files
-        if not any(
-            part[0] == "_" and "=" not in part and part not in named for part in parts_of(file)
-        )
-    ]
-    data = [
-        file
-        for file in shown
-        if file.suffix not in (".md", ".crc") and file.stem.upper() not in ("README", "LICENSE")
-    ]
-    return data or files
-
-
-def _of_files(name: str, files: list[grid.File], query: str) -> Table:
-    files = [file for file in files if file.size]
-    if not files:
+def _of_files(name: str, found: list[listing.Found], query: str, reader: Reader) -> Table:
+    options = dict(reader.options)
+    flags = {key: _flag(key, options.pop(key)) for key in FLAGS if key in options}
+    found = [each for each in found if each.file.size]
+    if not found:
         raise SqlError(f"{name} is empty: it doesn't even have columns")
-    kinds = {_format(file): file for file in files}
+    hive = flags.get("hive_partitioning")
+    constants = {} if hive is False else partitions.columns(found, everywhere=bool(hive))
+    if flags.get("filename"):
+        constants["filename"] = [each.path for each in found]
+    kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
+    if kind != "parquet":
+        return convert.to_table(name, kind, files, constants, query)
+    if options:
+        raise SqlError(
+            f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
+        )
+    paths = [each.path for each in found]
+    return Table(files, None, constants, paths=paths, mixes=flags.get("union_by_name", False))
+
+
+def _flag(key: str, value: Any) -> bool:
+    if value not in (True, False):
+        raise SqlError(f"the option {key} is {value!r}. Write {key} = true or {key} = false")
+    return bool(value)
+
+
+def _identified(name: str, files: list[grid.File], asked: str) -> tuple[str, list[grid.File]]:
+    """Return the format of the table `name`, and its files as `signatures.identified` names them.
+
+    `asked` is the format that the query names, if any. Raises SqlError if the formats differ.
+    """
+    # The planner checks each Parquet file anyway, when it reads the footer.
+    if all(formats.of_path(file) == "parquet" and not formats.codec_of(file) for file in files):
+        return "parquet", files
+    shares = [files[at : at + HEADS_MAX] for at in range(0, len(files), HEADS_MAX)]
+    answers = (grid.map if len(shares) > 1 else map)(identify, shares)
+    pairs = [pair for answer in answers for pair in answer]
+    # Only the formats of text are guesses, which the query may overrule.
+    guesses = ("csv", "tsv", "json") if asked else ()
+    kinds = {
+        asked if kind in guesses and (asked, kind) != ("csv", "tsv") else kind: file
+        for kind, file in pairs
+    }
     if len(kinds) > 1:
         examples = " and ".join(file.name for file in kinds.values())
         raise SqlError(
             f"{name} has files of several formats, such as {examples}. Choose with a pattern, "
             "such as *.parquet"
         )
-    (kind,) = kinds
-    partitions = hive_partitions(files)
-    files = list(map(shared, files))
-    return (
-        Table(files, None, partitions)
-        if kind == "parquet"
-        else convert.to_table(name, kind, files, partitions, query)
-    )
+    return next(iter(kinds)), [file for _, file in pairs]
 
 
-def _format(file: grid.File) -> str:
-    """Return the format of `file`, judging by its suffix or else by its first bytes."""
-    if kind := formats.of_path(file, ""):
-        return kind
-    with readers.opened(file) as data:
-        head = data.read(6)
-    if head[:4] in (b"PK\x03\x04", b"\xd0\xcf\x11\xe0"):
-        raise SqlError(
-            f"{file.name} is a spreadsheet or a ZIP archive. Save it as CSV, or unpack it"
-        )
-    if head[:4] == b"PAR1":
-        return "parquet"
-    if head == b"ARROW1":
-        return "arrow"
-    return "json" if head[:1] in b"[{" else "csv"
+def identify(files: list[grid.File]) -> list[tuple[str, grid.File]]:
+    """Return the format of each file, together with the file. This function may run as a task."""
+    return list(map(signatures.identified, files))
 
 
 def _of_frame(name: str, frame: Any) -> Table:

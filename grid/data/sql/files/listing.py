@@ -1,0 +1,162 @@
+"""Finds the data files that a path, folder or pattern names.
+
+A pattern such as `*.csv` takes every file that it matches. A folder, or a bare `*`, also holds
+things that are not data: `_SUCCESS`, `_temporary/`, checksums or a README. These are skipped, with
+a warning if one of them could be data.
+
+The command line makes paths absolute. It puts `TYPED` between the working folder and the part that
+the user typed, so that a query gives the same result as in a script.
+"""
+
+from __future__ import annotations
+
+import glob
+import os
+import posixpath
+import re
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import grid
+from grid.api.files import StoredFile, script_folder
+from grid.data.sql import formats
+from grid.data.sql.errors import SqlError
+from grid.ipc import patterns
+
+TYPED = "/./"
+UNFINISHED = "_temporary"
+"""The folder in which Spark and Hadoop keep the output of tasks that have not been committed."""
+
+
+class Found(NamedTuple):
+    """A file of a table."""
+
+    file: grid.File
+    path: str
+    """The file's path or URL, beginning as the user wrote it."""
+    below: tuple[str, ...]
+    """The folders that lead from the table's own folder to the file."""
+
+
+def find(place: str | os.PathLike[str]) -> list[Found]:
+    """Return the data files that a path, folder or pattern names.
+
+    A relative path is looked up in the working directory first, and then in the script's folder.
+    Raises FileNotFoundError if nothing matches. Raises SqlError if the files include a Delta or
+    Iceberg table, whose data files also contain rows that were deleted or replaced.
+    """
+    if isinstance(place, grid.File):
+        path = _path(place)
+        return [Found(place, path, _last_partitions(path.split("/")[:-1]))]
+    typed = os.path.expanduser(place)
+    given = typed.replace(TYPED, "/")
+    is_relative = not os.path.isabs(given) and "://" not in given
+    bases = (
+        [os.path.relpath(given or os.devnull, script_folder()), given] if is_relative else [given]
+    )
+    if not is_relative and TYPED in typed:
+        typed = typed.partition(TYPED)[2]
+        bases = [given if "://" in given else posixpath.normpath(given)]
+    # Try the text as a literal name before trying it as a pattern, since `a[1].csv` could be
+    # either.
+    for pattern in dict.fromkeys(each for base in bases for each in (glob.escape(base), base)):
+        try:
+            files = grid.files(pattern)
+        except FileNotFoundError as error:
+            missing = error
+        else:
+            return _data(typed, pattern, files)
+    raise missing
+
+
+def _path(file: grid.File) -> str:
+    """Return a file's path or URL, without downloading the file."""
+    return (file.url or file.name) if isinstance(file, StoredFile) else str(file)
+
+
+def _parts(path: str, folder: str) -> list[str]:
+    """Split a URL, or a path that is relative to `folder`, into its components from the root."""
+    whole = path.partition("://")[2] if "://" in path else os.path.join(folder, path)
+    return [part for part in posixpath.normpath("/" + whole).split("/") if part]
+
+
+def _last_partitions(folders: Sequence[str]) -> tuple[str, ...]:
+    """Return the names of the form `key=value` with which `folders` ends."""
+    start = max((at + 1 for at, name in enumerate(folders) if "=" not in name[1:]), default=0)
+    return tuple(folders[start:])
+
+
+def _data(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
+    """Describe the `files` that `pattern` matched, and leave out those that are not data."""
+    # With its escaped characters masked, the pattern splits at its first real wildcard.
+    root, rest = patterns.split(re.sub(r"\[[*?[]\]", "_", pattern))
+    depth, wild = len(_parts(root, script_folder())), _parts(rest, "")
+    start = typed.rstrip("/").split("/")
+    start = start[: max(0, len(start) - len(wild))]
+    # In `sales/year=2024/*.parquet`, the table's own folder is `sales`.
+    spelled = _last_partitions(start) if wild else ()
+    here = os.getcwd()
+    tails = [tuple(_parts(_path(file), here)[depth:]) for file in files]
+    if "json" not in pattern and any(
+        "_delta_log" in tail or file.name.endswith(".metadata.json")
+        for file, tail in zip(files, tails, strict=True)
+    ):
+        raise SqlError(
+            f"{typed} holds a Delta or Iceberg table, whose files include old rows: "
+            "name the table's own folder"
+        )
+    found = [
+        Found(file, "/".join([*start, *tail]), (*spelled, *tail[:-1]))
+        for file, tail in zip(files, tails, strict=True)
+    ]
+    is_match = patterns.matcher("/".join(wild) or "/", whole=True)
+    is_bare = not wild or not wild[-1].strip("*")
+
+    def is_asked_for(tail: tuple[str, ...]) -> bool:
+        """Return whether the pattern picks this very file, and not just a folder that holds it."""
+        return (
+            UNFINISHED not in tail
+            and is_match("/".join(tail))
+            and (not is_bare or bool(formats.of_path(tail[-1], "")))
+        )
+
+    # Ordinary files show which suffixes the table's data has. Among CSV files, `license.csv` is
+    # data, and among Parquet files, `_manifest.json` is not.
+    suffixes = {
+        each.file.suffix
+        for each, tail in zip(found, tails, strict=True)
+        if not _is_hidden(tail) and not _is_note(each.file)
+    }
+    data, skipped = [], []
+    for each, tail in zip(found, tails, strict=True):
+        file = each.file
+        is_alike = file.suffix in suffixes or not suffixes
+        if is_asked_for(tail) and (is_alike or not is_bare):
+            is_data = True
+        elif _is_hidden(tail):
+            is_data = False
+        else:
+            is_data = not _is_note(file) or (is_alike and bool(formats.of_path(file, "")))
+        if is_data:
+            data.append(each)
+        elif is_alike and file.suffix and file.size and UNFINISHED not in tail:
+            skipped.append(each)
+    if data and skipped:
+        others = f" and {len(skipped) - 1:,} more" * (len(skipped) > 1)
+        print(
+            f"warning: {typed} is read without {skipped[0].path}{others}, because such a name "
+            "usually marks a file that is not data. To read all, use a pattern such as "
+            f"'{'/'.join([*start, '**', '*' + skipped[0].file.suffix])}'",
+            file=sys.stderr,
+        )
+    return data or skipped or found
+
+
+def _is_hidden(tail: Sequence[str]) -> bool:
+    """Return whether Spark and Hive would skip the file with this path below a table's folder."""
+    return any(part.startswith("_") and "=" not in part for part in tail)
+
+
+def _is_note(file: grid.File) -> bool:
+    return file.suffix in (".md", ".crc") or file.stem.upper() in ("README", "LICENSE")
