@@ -15,12 +15,16 @@ the function is pickled and sent only once. This module decides which stage a ca
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
+import contextvars
 import threading
 import types
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ParamSpec, TypeVar
+
+import msgspec
 
 from grid.api.analysis.captures import Captures
 from grid.api.errors import warn
@@ -48,6 +52,7 @@ FRESH_CALLABLES_MAX = 4
 """The maximum number of stages that are opened for callables with the same code. Further callables
 with that code are sent as arguments to `_apply`.
 """
+_tags: contextvars.ContextVar[tuple[str, ...]] = contextvars.ContextVar("tags", default=())
 
 
 def options(
@@ -141,6 +146,16 @@ def slots() -> int:
     return int(reply.text)
 
 
+@contextlib.contextmanager
+def tagged(tags: tuple[str, ...]) -> Iterator[None]:
+    """Add `tags` to the options of every call that this thread makes within the block."""
+    token = _tags.set((*_tags.get(), *tags))
+    try:
+        yield
+    finally:
+        _tags.reset(token)
+
+
 class Options:
     """The object that `grid.options` returns. Its methods make calls with those options."""
 
@@ -149,6 +164,13 @@ class Options:
 
     def __repr__(self) -> str:
         return f"grid.options({self._options!r})"
+
+    def _tagged(self) -> wire.Options:
+        if not (tags := _tags.get()):
+            return self._options
+        return msgspec.structs.replace(
+            self._options, tags=tuple(dict.fromkeys((*self._options.tags, *tags)))
+        )
 
     def map(
         self,
@@ -228,7 +250,7 @@ class Options:
         if known is None:
             with _making:
                 known = session.open_functions = session.open_functions or OpenFunctions()
-        known.submit(session, future, function, self._options, args, kwargs)
+        known.submit(session, future, function, self._tagged(), args, kwargs)
 
     def start(
         self,
@@ -253,7 +275,7 @@ class Options:
         kind = segment_format.ONE if len(iterables) == 1 else segment_format.MANY
         name = function_name(function)
         stage = MapStage(
-            session, function, iterables, name, ordered, self._options, kind, return_exceptions
+            session, function, iterables, name, ordered, self._tagged(), kind, return_exceptions
         )
         feed.start(stage, iterables)
         return stage

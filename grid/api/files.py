@@ -147,7 +147,8 @@ class File(pathlib.PosixPath):
         """The full name of a file in `grid://`, such as `"grid://sales/a.csv"`. Empty for other
         files.
         """
-        return self._name if fs.is_url(self._name) else ""
+        # SQL's files in S3 and on web servers are named by their URLs, too.
+        return self._name if "://" in self._name else ""
 
     @property
     def extents(self) -> tuple[Extent, ...]:

@@ -36,6 +36,12 @@ def names(home: str | os.PathLike[str]) -> list[str]:
     return []
 
 
+def aws_keys() -> str:
+    """Return the S3 keys in this process's environment in the form of a secret, or "" if none."""
+    names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
+    return ":".join(os.environ.get(name, "").strip() for name in names).rstrip(":")
+
+
 def machine() -> str:
     """Return a unique name for this machine. The name starts with the host name."""
     from grid.platform.host import machine_id

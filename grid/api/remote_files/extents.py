@@ -9,17 +9,20 @@ machine, in one of two ways:
   other blob, the peer fetches only the requested ranges and doesn't keep them.
 - `materialize` provides a real file, for code that needs a path. That file is read-only, and its
   path is returned only once it is complete.
+
+A source can also be `External`, such as an object in S3. It then supplies the bytes itself.
 """
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import errno
 import hashlib
 import io
 import os
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from grid.api.errors import GridError
 from grid.api.remote_files import fs_link
@@ -45,11 +48,21 @@ arguments, and a restarted script reuses a task's earlier result only if the arg
 """
 
 
+class External(abc.ABC):
+    """A source outside the grid. Its content must not change, and it must be picklable."""
+
+    @abc.abstractmethod
+    def download(self, offset: int, length: int, out: IO[bytes]) -> None:
+        """Write `length` bytes of the source, starting at `offset`, to the seekable file `out`."""
+
+
 class Extent(NamedTuple):
     """A range of `length` bytes that starts at `offset` in a source of `size` bytes."""
 
-    source: str | os.PathLike[str]
-    """The hash of a blob in hex, or the path of an input file that has no blob of its own."""
+    source: str | os.PathLike[str] | External
+    """The hash of a blob in hex, the path of an input file that has no blob of its own, or a source
+    outside the grid.
+    """
     size: int
     offset: int
     length: int
@@ -155,6 +168,8 @@ class ExtentReader(io.RawIOBase):
 
 def is_at_hand(extent: Extent) -> bool:
     """Return whether the extent's whole source is on this machine already."""
+    if isinstance(extent.source, External):
+        return False
     file, whole = _open(extent._replace(length=1))
     file.close()
     return whole
@@ -165,7 +180,7 @@ def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     if extent.holders == IN_CATALOGUE:
         into = fs_link.staging_path()
     else:
-        into = current().requests.spool_path() if isinstance(extent.source, str) else ""
+        into = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
     path = _fetch(extent, into)
     file = io.FileIO(path)
     if path == into:
@@ -180,6 +195,14 @@ def _fetch(extent: Extent, into: str = "") -> str:
     source.
     """
     source, size, offset, length, holders = extent
+    if isinstance(source, External):
+        with open(into, "wb") as out:
+            try:
+                source.download(offset, length, out)
+            except BaseException:
+                os.unlink(into)
+                raise
+        return into
     if not isinstance(source, str):
         return os.fspath(source)
     if holders == IN_CATALOGUE:
@@ -201,10 +224,13 @@ def materialize(name: str, extents: Sequence[Extent]) -> str:
     A file made of whole blobs is shared by all of the job's processes on this machine. Any other
     file is copied to a scratch path. Raises GridError or OSError if the file can't be provided.
     """
-    whole = all(extent.length == extent.size for extent in extents)
+    whole = all(
+        extent.length == extent.size and not isinstance(extent.source, External)
+        for extent in extents
+    )
     blobs = [extent.source for extent in extents if isinstance(extent.source, str)]
     if whole and extents and not blobs:
-        return os.path.abspath(extents[0].source)
+        return os.path.abspath(_fetch(extents[0]))
     if not whole:
         return _copy(extents, str(scratch(name)))
     # In a sandbox, the blobs' folder is mounted read-only. We therefore ask the peer to create the
