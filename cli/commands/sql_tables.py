@@ -11,7 +11,6 @@ import contextlib
 import glob
 import os
 import sqlite3
-import urllib.parse
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,24 +21,12 @@ from cli.display.console import console
 from cli.errors import FAILED, UsageError
 from grid.api.remote_files import fs
 from grid.data.sql import REQUIREMENTS, errors, text
-from grid.data.sql.sources import places, views
+from grid.data.sql.sources import libpq, places, views
 from grid.data.sql.sources.places import Place
 from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
-
-LIBPQ_VARIABLES = {
-    "PGHOST": "host",
-    "PGPORT": "port",
-    "PGUSER": "user",
-    "PGSSLMODE": "sslmode",
-    "PGPASSFILE": "passfile",
-}
-"""Maps PostgreSQL's environment variables to URL options. Tasks don't inherit the shell's
-variables, so the values are copied into a table's URL. An option that the URL already sets is left
-alone.
-"""
 
 
 class Tables:
@@ -98,22 +85,11 @@ class Tables:
         return replace(place, path=path)
 
     def _postgres(self, place: Place) -> Place:
-        user, _, address = urllib.parse.urlsplit(place.path).netloc.rpartition("@")
-        said = {
-            "user": user,
-            "host": address.partition(":")[0],
-            "port": address.rpartition("]")[2].partition(":")[2],
-        }
-        options = {
-            key: os.environ[name]
-            for name, key in LIBPQ_VARIABLES.items()
-            if os.environ.get(name) and not said.get(key)
-        }
-        options |= {"machine": secrets.machine(), **place.options}
+        options = {"machine": secrets.machine(), **libpq.completed(place).options}
         name = options.get("secret")
         if name not in secrets.names(home_folder()):
-            value = None if self._lasting else os.environ.get(name or "PGPASSWORD")
-            if value:
+            value = os.environ.get(name) if name else libpq.password(place)
+            if value and not self._lasting:
                 options["secret"] = self._stack.enter_context(temporary_secret(value))
             elif name:
                 raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")

@@ -644,6 +644,10 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
         from grid.packing.models.attach import attach
 
         attach(submission, staging, console.busy)
+    if "adbc-driver-postgresql" in (submission.lock or ""):
+        from grid.data.sql.sources import libpq
+
+        submission.env.update(libpq.for_submission())
     job.notes.extend(submission.notes)
     import msgspec
 

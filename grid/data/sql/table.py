@@ -62,6 +62,10 @@ class Table:
     """True if a column becomes text when its types in different files have no common type."""
     is_rewritable: bool = False
     """True if the script can answer `parquet.rewrite.Needed`, which earlier releases can't."""
+    why_text: dict[str, str] = field(default_factory=dict)
+    """A sentence for each column that is text although the user may expect another type. It names
+    the column, the table and the cause. A `Table` that an earlier release made lacks this field.
+    """
 
 
 def plain(kind: Any) -> Any:

@@ -29,12 +29,13 @@ class Server:
     programs: Path
     port: int
 
-    def url(self, table: str) -> str:
-        return f"postgresql://ada@127.0.0.1:{self.port}/postgres/{table}"
+    def url(self, table: str, database: str = "postgres") -> str:
+        return f"postgresql://ada@127.0.0.1:{self.port}/{database}/{table}"
 
-    def run(self, statements: str) -> None:
-        command = [self.programs / "psql", "-qX", self.url("")[:-1], "-c", statements]
-        subprocess.run(command, env={"PGPASSWORD": PASSWORD}, check=True, timeout=PATIENCE_S)
+    def run(self, statements: str, database: str = "postgres") -> None:
+        command = [self.programs / "psql", "-qX", self.url("", database)[:-1], "-c", statements]
+        variables = {"PGPASSWORD": PASSWORD, "PGCLIENTENCODING": "UTF8"}
+        subprocess.run(command, env=variables, check=True, timeout=PATIENCE_S)
 
 
 @pytest.fixture(scope="session")

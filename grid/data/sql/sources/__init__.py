@@ -9,9 +9,10 @@ task's result is recorded, and the restarted script gets that recorded result.
 - `places.py` parses the path or URL of a table.
 - `databases.py` reads a database table, with the dialects in `postgres.py` and `sqlite.py`.
   `pushdown.py` writes the SELECT that fetches only what the query needs.
+  `postgres_types.py` maps PostgreSQL's types, and `libpq.py` finds the user's connection settings.
 - `delta.py` and `iceberg.py` read lake tables, with shared helpers in `lakes.py`.
 - `views.py` stores and looks up views.
 
-The command line imports `places.py` and `views.py`, so these must work without DataFusion or
-pyarrow.
+The command line imports `places.py`, `libpq.py` and `views.py`, so these must work without
+DataFusion or pyarrow.
 """

@@ -6,6 +6,9 @@ databases to the `Database` protocol.
 
 A table is read with a single statement, so its rows form a consistent snapshot. The rows are
 streamed in batches and need not fit into memory.
+
+Scripts on peers of release 871222d submit these tasks too, and unpickle their results. `Column`,
+`Statement` and `Described` therefore can't gain fields.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
+import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
@@ -28,6 +32,8 @@ FILE_BYTES = 256 << 20
 """The in-memory size of the rows in one Parquet file. A large table is split into several files so
 that several machines can process it.
 """
+CELL_CHARS = 40
+"""The number of characters of a cell that a message quotes."""
 
 
 class Column(NamedTuple):
@@ -36,7 +42,7 @@ class Column(NamedTuple):
     kind: Any
     """The column's Arrow type."""
     selected: str
-    """The SQL expression that reads the column in a SELECT list."""
+    """The part of a SELECT list that reads the column."""
     compared: str = ""
     """The SQL expression for the column in a WHERE clause.
 
@@ -52,6 +58,18 @@ class Statement(NamedTuple):
     schema: Any
 
 
+class Layout(NamedTuple):
+    """The result of examining a database's table."""
+
+    database: Database
+    """The table, together with what was learned about its database."""
+    name: str
+    """The table's name as written in SQL."""
+    columns: dict[str, Column]
+    why_text: dict[str, str]
+    """A sentence for each column that is text although the user may expect another type."""
+
+
 class Database(Protocol):
     """The interface to one table of a database, in that database's SQL dialect."""
 
@@ -61,10 +79,12 @@ class Database(Protocol):
     def connect(self) -> contextlib.AbstractContextManager[Any]:
         """Open an ADBC connection with the DB-API interface. May raise SqlError."""
 
-    def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
-        """Return the table's name as written in SQL, and its columns by name.
+    def describe(self, cursor: Any) -> Layout:
+        """Examine the table. Raises SqlError if it doesn't exist."""
 
-        Raises SqlError if the table doesn't exist.
+    def can_compare(self, sign: str, value: str) -> bool:
+        """Return whether the database finds all rows that DataFusion would find if it compared a
+        column with the string `value`. `sign` is an operator, such as "=" or "LIKE".
         """
 
     def string(self, value: str) -> str:
@@ -86,6 +106,11 @@ class Described(NamedTuple):
     empty: Table
 
 
+def warn(message: str) -> None:
+    """Print a warning. A task's stderr is shown to the user who ran the query."""
+    print(f"warning: {message}", file=sys.stderr)
+
+
 @contextlib.contextmanager
 def _cursor(database: Database) -> Iterator[Any]:
     """Yield a cursor, and turn the database driver's errors into SqlErrors.
@@ -100,9 +125,12 @@ def _cursor(database: Database) -> Iterator[Any]:
             yield cursor
     except (Error, OSError, pa.ArrowInvalid) as error:
         said = " ".join(str(error).partition("Query was")[0].rpartition("] ")[2].split())
+        said = re.sub(r"^.*?\bPGRES_\w+\]: (ERROR|FATAL): ", "", said)
         # If libpq can't parse a URL, its error quotes the URL, including the password.
         said = re.sub(r"password=[^&\s]*", "…", said)
         how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
+        if "no such collation" in said:
+            how = ". Only the file's own program has it. Read the tables behind the view instead"
         if (sandbox_info := current().setup.sandbox) is not None and (
             socket := re.search(r'on socket "(/.*?)/\.s\..*No such', said)
         ):
@@ -132,9 +160,10 @@ def describe_table(database: Database) -> Described:
     with local.scratch(), _cursor(database) as cursor:
         import pyarrow as pa
 
-        name, columns = database.describe(cursor)
+        database, name, columns, why_text = database.describe(cursor)
         schema = pa.schema({key: column.kind for key, column in columns.items()})
-        return Described(database, name, columns, Table([store(schema, [])], schema))
+        empty = Table([store(schema, [])], schema, why_text=why_text)
+        return Described(database, name, columns, empty)
 
 
 def read_table(database: Database, statement: Statement) -> list[grid.File]:
@@ -144,11 +173,52 @@ def read_table(database: Database, statement: Statement) -> list[grid.File]:
     """
     with local.scratch(), _cursor(database) as cursor:
         schema = statement.schema
+        not_utf8: dict[str, str] = {}
         batches = (
-            batch.rename_columns(schema.names).cast(schema)
+            _as_utf8(batch.rename_columns(schema.names), not_utf8).cast(schema)
             for batch in database.batches(cursor, statement)
         )
-        return [store(schema, _one_file(itertools.chain([first], batches))) for first in batches]
+        files = [store(schema, _one_file(itertools.chain([first], batches))) for first in batches]
+    for name, cell in not_utf8.items():
+        warn(
+            f"the column {name} of {database} has text that is not UTF-8. It was read as "
+            f"Windows-1252, as in {cell[:CELL_CHARS]!r}. If that is wrong, convert the column in "
+            "the database"
+        )
+    return files
+
+
+def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
+    """Return `batch` with valid text. SQLite and PostgreSQL's SQL_ASCII store any bytes as text.
+
+    A value that is not UTF-8 is decoded as Windows-1252, and the first such value of each column
+    is added to `not_utf8`.
+    """
+    import pyarrow as pa
+
+    def decoded(name: str, data: bytes | None) -> str | None:
+        try:
+            return None if data is None else data.decode()
+        except UnicodeDecodeError as error:
+            text = error.object.decode("cp1252", "replace")
+            not_utf8.setdefault(name, text)
+            return text
+
+    def mended(name: str, array: Any) -> Any:
+        if pa.types.is_list(array.type):
+            values = mended(name, array.values)
+            return pa.ListArray.from_arrays(array.offsets, values, mask=array.is_null())
+        cells = array.view(pa.binary()).to_pylist()
+        return pa.array([decoded(name, cell) for cell in cells], pa.string())
+
+    for number, name in enumerate(batch.schema.names):
+        try:
+            batch.column(number).validate(full=True)
+        except pa.ArrowInvalid as error:
+            if "UTF8" not in str(error):
+                raise
+            batch = batch.set_column(number, name, mended(name, batch.column(number)))
+    return batch
 
 
 def _one_file(batches: Iterator[Any]) -> Iterator[Any]:

@@ -27,7 +27,7 @@ from grid.api.remote_files import fs
 from grid.api.session.current import current
 from grid.data.sql import errors, text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources import databases, delta, iceberg, places, pushdown, views
+from grid.data.sql.sources import databases, delta, iceberg, libpq, places, pushdown, views
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.sqlite import Sqlite
@@ -62,6 +62,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             found = _open(name, source, within, is_own=key == name)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
+        if isinstance(found, Postgres | Sqlite):
+            found = replace(found, used=text.columns(within) or None)
         if not isinstance(found, Table):
             asked[key] = _call(databases.describe_table, found, tags=_tags(found))
             found = asked[key].empty
@@ -142,6 +144,11 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
             how = "connect again after pip install"
         raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
     if place.kind == "postgresql":
+        # Without a grid, tasks have this process's variables. `grid sql` sets the option `machine`,
+        # and has completed the URL already.
+        is_elsewhere = is_session(current().setup) or libpq.SUBMITTED in os.environ
+        if is_own and is_elsewhere and "machine" not in place.options:
+            place = libpq.completed(place)
         database = Postgres(place)
         if is_own and not current().setup.is_remote:
             # A secret is a password that `grid secret` has stored on one machine, and tasks that

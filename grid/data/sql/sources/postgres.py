@@ -1,7 +1,7 @@
 """Reads a PostgreSQL table for a SQL query.
 
-This module decides which machine connects to the server, finds the password, and maps PostgreSQL's
-types to Arrow's.
+This module decides which machine connects to the server, finds the password, and examines the
+table. `postgres_types.py` maps PostgreSQL's types to Arrow's.
 
 A password is kept as a named secret (`grid secret NAME`) and never leaves its machine. The task
 that connects is sent to a machine that has the secret, and reads it there. The password therefore
@@ -11,16 +11,18 @@ appears in no task argument, result or error message.
 from __future__ import annotations
 
 import os
-import re
 import urllib.parse
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
+from grid.api.folders.sandbox_messages import how_to_share
 from grid.api.session.current import current
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources.databases import Column, Statement
+from grid.data.sql.sources import libpq, postgres_types
+from grid.data.sql.sources.databases import Layout, Statement, warn
 from grid.data.sql.sources.places import Place
+from grid.data.sql.sources.postgres_types import Declared, Measured
 from grid.data.sql.text import quoted
 from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
@@ -29,13 +31,23 @@ DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idl
 """The default connection parameters. The timeouts make a query fail instead of hang if the server
 is dead.
 """
-DECIMAL_DIGITS_MAX = 38
+_ENCODING = "current_setting('server_encoding')"
 _COLUMNS = """
-SELECT attrelid::regclass::text, attname::text,
-       CASE typtype WHEN 'd' THEN format_type(typbasetype, typtypmod)
-                    ELSE format_type(atttypid, atttypmod) END
-FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
-WHERE attrelid = to_regclass({}) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+WITH RECURSIVE layers(number, depth, type, modifier, is_array) AS (
+    SELECT attnum, 0, atttypid, atttypmod, false FROM pg_attribute
+    WHERE attrelid = to_regclass({0}) AND attnum > 0 AND NOT attisdropped
+    UNION ALL
+    SELECT number, depth + 1, CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END,
+           CASE typtype WHEN 'd' THEN typtypmod ELSE modifier END, is_array OR typtype != 'd'
+    FROM layers JOIN pg_type ON pg_type.oid = type
+    WHERE typtype = 'd' OR typinput = 'array_in'::regproc AND NOT is_array
+)
+SELECT DISTINCT ON (number) attrelid::regclass::text, attname::text,
+       format_type(type, modifier), is_array, typtype = 'e'
+FROM layers JOIN pg_type ON pg_type.oid = type
+     JOIN pg_attribute ON attrelid = to_regclass({0}) AND attnum = number
+ORDER BY number, depth DESC"""
+"""Lists a table's columns. The recursion unwraps each column's domains and its array, if any."""
 
 
 @dataclass(frozen=True)
@@ -43,6 +55,12 @@ class Postgres:
     """A table of a PostgreSQL database. `databases.Database` documents the shared methods."""
 
     place: Place
+    used: tuple[str, ...] | None = ()
+    """The lower-case names of the columns that the query may read, or None for all. Only these
+    are measured, because measuring takes a pass over the table.
+    """
+    encoding: str = "UTF8"
+    """The database's encoding. `describe` finds it."""
     bytewise = '"C"'
 
     def __str__(self) -> str:
@@ -98,81 +116,96 @@ class Postgres:
     def connect(self) -> Any:
         from adbc_driver_postgresql import dbapi
 
-        options = DEFAULTS | self.place.options | self.password() | {"client_encoding": "UTF8"}
+        # SQL_ASCII stands for unknown bytes, and the server would refuse to send some as UTF-8.
+        encoding = {"client_encoding": "SQL_ASCII" if self.encoding == "SQL_ASCII" else "UTF8"}
+        options = DEFAULTS | self.place.options | self.password() | encoding
         options.pop("secret", None)
+        if options.pop("numeric", "float") != "float":
+            raise SqlError(f"the only value of ?numeric= is float. Correct the URL of {self}")
         machine = options.pop("machine", "")
         if machine not in ("", secrets.machine()) and self.place.is_local:
             raise SqlError(
                 f"{self} is on the machine {machine}. Run this with grid submit or grid sql"
             )
-        return dbapi.connect(
-            f"{self.place.path}?{urllib.parse.urlencode(options, quote_via=urllib.parse.quote)}"
+        query = urllib.parse.urlencode(options, quote_via=urllib.parse.quote)
+        hidden = _hidden_files(options)
+        how = "".join(
+            f". The sandbox may hide {path}: type {how_to_share(path)}" for path in hidden.values()
         )
+        # Without its root certificate, libpq would connect without checking the server's identity.
+        if "sslrootcert" in hidden and "require" in (
+            options.get("sslmode"),
+            os.getenv("PGSSLMODE"),
+        ):
+            raise SqlError(f"can't read {self}: its root certificate is missing{how}")
+        try:
+            return dbapi.connect(f"{self.place.path}?{query}")
+        except dbapi.Error as error:
+            raise OSError(str(error).rstrip(".\n") + how) from None
 
-    def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
-        for spelling in (self.place.table, self.place.table.lower()):
-            name = ".".join(quoted(part.strip('"')) for part in spelling.split(".", 1))
+    def describe(self, cursor: Any) -> Layout:
+        name, declared = self._find(cursor)
+        wants_digits = "numeric" not in self.place.options
+        surveys = {
+            each.name: postgres_types.survey(each, wants_digits)
+            for each in declared
+            if self.used is None or each.name.lower() in self.used
+        }
+        aggregates = [sql for survey in surveys.values() for sql in survey.values()]
+        cursor.execute(
+            f"SELECT {', '.join([*aggregates, _ENCODING])}" + f" FROM {name} t" * bool(aggregates)
+        )
+        results = iter(cursor.fetchall()[0])
+        columns, why_text = {}, {}
+        for each in declared:
+            found = {field: next(results) for field in surveys.get(each.name, ())}
+            measured = Measured(**{key: value for key, value in found.items() if value})
+            columns[each.name] = postgres_types.column(each, measured, "scale" in found, str(self))
+            if why := postgres_types.why_text(each, measured, str(self)):
+                why_text[each.name] = why
+        return Layout(replace(self, encoding=next(results)), name, columns, why_text)
+
+    def _find(self, cursor: Any) -> tuple[str, list[Declared]]:
+        """Return the table's name as written in SQL, and its columns."""
+        table = self.place.table
+        # A dot usually follows the name of a schema, but it may also be part of the table's name.
+        for parts in (table.split(".", 1), table.lower().split(".", 1), [table]):
+            name = ".".join(quoted(part.strip('"')) for part in parts)
             cursor.execute(_COLUMNS.format(self.string(name)))
             if rows := cursor.fetchall():
-                return rows[0][0], {
-                    column: _column(quoted(column), kind) for _, column, kind in rows
-                }
+                return rows[0][0], [Declared(*row[1:]) for row in rows]
         raise SqlError(
-            f"{self.place.path} has no table {self.place.table}. If it is in another schema, "
+            f"{self.place.path} has no table {table}. If it is in another schema, "
             "write SCHEMA.TABLE"
         )
+
+    def can_compare(self, sign: str, value: str) -> bool:
+        # Another encoding may lack a character, which the server treats as an error. In SQL_ASCII,
+        # the wildcard `_` matches one byte instead of one character.
+        if self.encoding == "SQL_ASCII" and sign == "LIKE" and "_" in value:
+            return False
+        return self.encoding == "UTF8" or value.isascii()
 
     def string(self, value: str) -> str:
         return "E" * ("\\" in value) + "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
         cursor.execute(statement.text)
-        yield from cursor.fetch_record_batch()
+        with_nan: dict[str, None] = {}
+        for batch in cursor.fetch_record_batch():
+            yield postgres_types.converted(batch, statement.schema, with_nan)
+        for name in with_nan:
+            warn(
+                f"the column {name} of {self} holds NaN, which is read as NULL because a decimal "
+                "can't be NaN. To keep NaN, cast the column to float8 in a view in the database"
+            )
 
 
-def _column(name: str, declared: str) -> Column:
-    """Return the Arrow type and SQL expressions for the column `name`. `declared` is the column's
-    PostgreSQL type.
-
-    Types that have no Arrow equivalent here are read as text.
-    """
-    import pyarrow as pa
-
-    found = re.fullmatch(r"numeric\((\d+),(\d+)\)", declared)
-    if found and int(found[2]) <= int(found[1]) <= DECIMAL_DIGITS_MAX:
-        return Column(pa.decimal128(int(found[1]), int(found[2])), f"{name}::text", name)
-    declared = (
-        re.sub(r"\(.*\)", "", declared)
-        .replace("character varying", "text")
-        .replace(" without time zone", "")
-    )
-    kinds = {
-        "boolean": pa.bool_(),
-        "smallint": pa.int16(),
-        "integer": pa.int32(),
-        "bigint": pa.int64(),
-        "real": pa.float32(),
-        "double precision": pa.float64(),
-        "text": pa.string(),
-        "bytea": pa.binary(),
-        "time": pa.time64("us"),
+def _hidden_files(options: dict[str, str]) -> dict[str, str]:
+    """Return the files that libpq is told to read but that are not in this process's sandbox."""
+    paths = {key: options.get(key, os.getenv(libpq.VARIABLES[key], "")) for key in libpq.FILES}
+    return {
+        key: path
+        for key, path in paths.items()
+        if current().setup.sandbox and os.path.isabs(path) and not os.path.exists(path)
     }
-    moments = {
-        "date": pa.date32(),
-        "timestamp": pa.timestamp("us"),
-        "timestamp with time zone": pa.timestamp("us", "UTC"),
-    }
-    if declared in kinds:
-        return Column(kinds[declared], name, name)
-    # Arrow has no infinite dates, and the database driver would turn one into a date in the distant
-    # past. Use the year 9999 for `infinity` and the year 1 for `-infinity` instead.
-    if declared in moments:
-        ends = "WHEN 'infinity' THEN '9999-12-31 00:00Z' WHEN '-infinity' THEN '0001-01-01 00:00Z'"
-        return Column(moments[declared], f"CASE {name} {ends} ELSE {name} END", name)
-    if declared.removesuffix("[]") in kinds:
-        return Column(pa.list_(kinds[declared[:-2]]), name)
-    if declared == "money":
-        return Column(pa.decimal128(22, 3), f"{name}::numeric::text")
-    if declared == "numeric":
-        return Column(pa.float64(), f"{name}::float8", name)
-    return Column(pa.string(), f"{name}::text", f"{name}::text")

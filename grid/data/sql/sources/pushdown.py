@@ -23,7 +23,7 @@ from typing import Any
 
 from grid.data.sql import text
 from grid.data.sql.engine import catalog, local, session
-from grid.data.sql.sources.databases import Described, Statement
+from grid.data.sql.sources.databases import Described, Statement, warn
 from grid.data.sql.table import Table
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
@@ -62,6 +62,7 @@ def plan_reads(
         plan = session.frame_of(context, query, tables).optimized_logical_plan()
         queries = [query, *(table.view[0] for table in tables.values() if table.view)]
         has_clock = any(CLOCKS & text.names(each) for each in queries)
+        _warn_of_text_order(plan.display_indent(), asked)
         statements = {}
         for key, mark in marks.items():
             scans = list(_scans(plan, mark))
@@ -72,6 +73,20 @@ def plan_reads(
                     scans if len(scans) == count else []
                 )
         return statements
+
+
+def _warn_of_text_order(plan: str, asked: Mapping[str, Described]) -> None:
+    """Warn if the text of a logical `plan` orders values that are text here but not in their
+    database. For example, the text '2 days' is greater than '10 days'.
+    """
+    for table in asked.values():
+        for name, why in getattr(table.empty, "why_text", {}).items():
+            column = rf"\.{re.escape(name)}"
+            if re.search(
+                rf"\b(min|max)\([^()]*{column}\)|{column} ([<>]|ASC|DESC)|[<>]=? \w+{column}\b",
+                plan,
+            ):
+                warn(f"{name} is ordered alphabetically: {why}")
 
 
 def _scans(plan: Any, mark: str) -> Iterator[Any]:
@@ -171,7 +186,6 @@ class _StatementWriter:
             )
         if kind == "InList":
             return self._compared(node.expr(), "NOT IN" if node.negated() else "IN", node.list())
-        # SQLite's LIKE ignores case, so its NOT LIKE would return too few rows.
         if kind == "Like":
             is_plain = (
                 not node.negated()
@@ -180,6 +194,11 @@ class _StatementWriter:
             )
             return self._compared(node.expr(), "LIKE", [node.pattern()]) if is_plain else ""
         column = self._column(node.expr())
+        if column and kind == "IsNull":
+            # PostgreSQL's NaN is null in a decimal column.
+            declared = self.table.columns[node.expr().to_variant().name()].kind
+            if str(declared).startswith("decimal"):
+                return f"({column} IS NULL OR {column} = 'NaN')"
         return (
             column
             and {
@@ -194,7 +213,9 @@ class _StatementWriter:
         column, values = self._column(subject), list(map(_value, constants))
         if not column or not values or None in values:
             return ""
-        first = values[0]
+        first, database = values[0], self.table.database
+        if isinstance(first, str) and not all(database.can_compare(sign, each) for each in values):
+            return ""
         if self.has_clock and not (isinstance(first, datetime.date) and sign[0] == ">"):
             return ""
         if isinstance(first, float):
@@ -211,10 +232,9 @@ class _StatementWriter:
             # Databases with different encodings agree only on the order of ASCII characters.
             if sign[0] in "<>" and not first.isascii():
                 return ""
-            column += f" COLLATE {self.table.database.bytewise}"
-        string = self.table.database.string
+            column += f" COLLATE {database.bytewise}"
         literals = ", ".join(
-            str(value) if isinstance(value, int | Decimal) else string(str(value))
+            str(value) if isinstance(value, int | Decimal) else database.string(str(value))
             for value in values
         )
         return (

@@ -1,7 +1,8 @@
 """Reads a table of a SQLite file for a SQL query.
 
 SQLite allows a value of any type in any column, whatever the column's declaration says. The Arrow
-type of each column is therefore chosen by examining the values in all rows.
+type of each column is therefore chosen by examining the values in all rows. An empty string
+among numbers is read as null, because that is how the `sqlite3` program imports an empty CSV field.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import grid
 from grid.api.files import StoredFile
 from grid.api.session.current import current
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources.databases import Column, Statement
+from grid.data.sql.sources.databases import CELL_CHARS, Column, Layout, Statement, warn
 from grid.data.sql.text import quoted
 
 BATCH_ROWS = 16384
@@ -26,6 +27,13 @@ _CLASSES = {"blob": "binary", "text": "string", "real": "double", "integer": "in
 """The Arrow type for each of SQLite's storage classes. Each type can hold the values of the classes
 that are listed after it.
 """
+_CLASS = """CASE typeof({0})
+    WHEN 'text' THEN CASE WHEN trim({0}) COLLATE BINARY = '' THEN 'blank' ELSE 'text' END
+    WHEN 'integer' THEN CASE WHEN {1} THEN 'integer huge' ELSE 'integer' END
+    ELSE typeof({0}) END"""
+"""Classifies a value. A huge integer is one that no float equals."""
+_IS_HUGE = "{0} COLLATE BINARY != CAST({0} AS real)"
+_CUSTOM_COLLATION = re.compile(r"(?i)\bcollate\b\W*+(?!(binary|nocase|rtrim)\b)")
 _SAMPLES = {"binary": "x'00'", "string": "'a'", "double": "0.5"}
 
 
@@ -42,6 +50,8 @@ class Sqlite:
     """
     alias: str
     """The name by which the user's query refers to this table."""
+    used: tuple[str, ...] | None = None
+    """The lower-case names of the columns that the query may read, or None for all."""
     bytewise = "BINARY"
 
     def __str__(self) -> str:
@@ -61,7 +71,7 @@ class Sqlite:
             shutil.copyfile(self.log, path + "-wal")
         return dbapi.connect(f"file:{urllib.parse.quote(path)}?{mode}")
 
-    def describe(self, cursor: Any) -> tuple[str, dict[str, Column]]:
+    def describe(self, cursor: Any) -> Layout:
         def rows(statement: str) -> Any:
             cursor.execute(statement)
             return cursor.fetchall()
@@ -74,27 +84,63 @@ class Sqlite:
         ]
         tables = [name for name in tables if not name.startswith("sqlite_")]
         table = self.table or (tables[0] if len(tables) == 1 else self.alias)
-        declared = dict(
-            rows(
-                "SELECT name, "
-                f"lower(type) FROM pragma_table_xinfo({self.string(table)}) WHERE hidden != 1"
+        # Leave out the hidden columns of a virtual table (1). A generated column (2) may call a
+        # function that only the file's own program has, so leave it out unless the query needs it.
+        declared = {
+            name: kind
+            for name, kind, hidden in rows(
+                f"SELECT name, lower(type), hidden FROM pragma_table_xinfo({self.string(table)})"
             )
-        )
+            if hidden != 1 and (hidden != 2 or self.used is None or name.lower() in self.used)
+        }
         if not declared:
             name = self.file.name
             what = f"no table {table}" if self.table else f"{len(tables)} tables"
             raise SqlError(
                 f"{name} has {what}. Write {name}/TABLE with one of: {', '.join(tables)}"
             )
-        classes = ", ".join(
-            f"coalesce(group_concat(DISTINCT typeof({quoted(name)})), '')" for name in declared
+        classes = (_CLASS.format(name, _IS_HUGE.format(name)) for name in map(quoted, declared))
+        lists = ", ".join(
+            f"coalesce(group_concat(DISTINCT ({each}) COLLATE BINARY), '')" for each in classes
         )
-        (found,) = rows(f"SELECT {classes} FROM {quoted(table)}")
+        (found,) = rows(f"SELECT {lists} FROM {quoted(table)}")
         is_utf8 = rows("PRAGMA encoding") == [("UTF-8",)]
-        columns = zip(declared.items(), found, strict=True)
-        return quoted(table), {
-            name: _column(quoted(name), kind, held, is_utf8) for (name, kind), held in columns
-        }
+        # SQLite refuses to pass on a column whose collation only the file's own program has.
+        schema = rows("SELECT CAST(sql AS text) FROM sqlite_master WHERE sql LIKE '%collate%'")
+        collation = " COLLATE BINARY" * any(_CUSTOM_COLLATION.search(sql) for (sql,) in schema)
+
+        def cell(name: str, condition: str) -> str:
+            """Return the start of the first value in the column `name` that meets `condition`."""
+            ((data,),) = rows(
+                f"SELECT hex(substr({quoted(name)}, 1, {CELL_CHARS})) FROM {quoted(table)} "
+                f"WHERE {condition.format(quoted(name))} LIMIT 1"
+            ) or [("",)]
+            encoding = rows("PRAGMA encoding")[0][0]
+            return bytes.fromhex(data).decode(encoding, "replace")
+
+        columns, why_text = {}, {}
+        for (name, kind), held in zip(declared.items(), found, strict=True):
+            columns[name] = _column(quoted(name) + collation, kind, held, is_utf8)
+            if self.used is not None and name.lower() not in self.used:
+                continue
+            if columns[name].kind == "string" and re.search("integer|real", held):
+                value = cell(name, "typeof({0}) = 'text' AND trim({0}) COLLATE BINARY != ''")
+                why_text[name] = (
+                    f"the column {name} of {self} is text, because it holds {value!r} among its "
+                    f"numbers. Write try_cast({quoted(name)} AS DOUBLE)"
+                )
+            elif columns[name].kind == "double" and "huge" in held:
+                value = cell(name, f"typeof({{0}}) = 'integer' AND {_IS_HUGE}")
+                warn(
+                    f"the column {name} of {self} holds floats, so its integer {value} is rounded. "
+                    "To keep it, cast the column to text in a view in the database"
+                )
+        return Layout(self, quoted(table), columns, why_text)
+
+    def can_compare(self, sign: str, value: str) -> bool:
+        # SQLite's LIKE stops at a NUL character. Text that is not UTF-8 is decoded only after it
+        # has been read, so it could equal `value` in the query but not in the file.
+        return sign != "LIKE" and value.isascii()
 
     def string(self, value: str) -> str:
         return "'" + value.replace("'", "''") + "'"
@@ -113,7 +159,8 @@ class Sqlite:
 def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
     """Return the Arrow type and SQL expressions for the column `name`.
 
-    `declared` is the column's declared type, and `held` lists the storage classes of its values.
+    `declared` is the column's declared type, and `held` lists the classes of its values, as
+    `_CLASS` names them.
     """
     import pyarrow as pa
 
@@ -124,7 +171,13 @@ def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
         "real": "real|floa|doub|num|dec",
     }
     affinity = next((kind for kind, words in hints.items() if re.search(words, declared)), "")
-    widest, *others = [kind for kind in _CLASSES if kind in held] or [affinity or "text"]
+    classes = [kind for kind in _CLASSES if kind in held]
+    if "blank" in held:
+        if (classes or [affinity])[0] in ("integer", "real"):
+            name = f"CASE typeof({name}) WHEN 'text' THEN NULL ELSE {name} END"
+        elif "text" not in classes:
+            classes.insert("blob" in classes, "text")
+    widest, *others = classes or [affinity or "text"]
     # SQLite stores 3.00 in a DECIMAL(10,2) column as an integer, but the user expects a float.
     if (widest, affinity) == ("integer", "real") and "," in declared:
         widest, others = "real", ["integer"]

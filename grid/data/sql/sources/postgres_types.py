@@ -1,0 +1,228 @@
+"""Maps PostgreSQL's types to Arrow's, and converts the values that the database driver delivers.
+
+Two kinds of column don't declare enough for an Arrow type: a `numeric` may have any number of
+digits, and an array any number of dimensions. For those, `survey` gives SQL that measures all rows
+on the server, and `column` chooses the type from the result.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from typing import Any, NamedTuple
+
+from grid.data.sql.sources.databases import Column, warn
+from grid.data.sql.text import quoted
+
+DECIMAL_DIGITS_MAX, WIDE_DIGITS_MAX, FLOAT_DIGITS_MAX = 38, 76, 15
+"""The number of digits that decimal128, decimal256 and a 64-bit float hold exactly."""
+_NOT_FINITE = ("NaN", "Infinity", "-Infinity")
+_ORDERED = r"interval|inet$|cidr$|oid$|\w*range$|time(\(\d\))? with time zone"
+"""Matches the types that are read as text although their order is not that of their text."""
+_ENDLESS = {"infinity": "9999-12-31 00:00Z", "-infinity": "0001-01-01 00:00Z"}
+_REPLACED = {
+    # Arrow has no infinite dates. The database driver would turn one into a date in the past.
+    "date": _ENDLESS,
+    "timestamp": _ENDLESS,
+    "timestamp with time zone": _ENDLESS,
+    "time": {"24:00": "23:59:59.999999"},
+    # A computed NaN may have its sign bit set. DataFusion would order it before all numbers, while
+    # PostgreSQL orders every NaN after them.
+    "real": {"NaN": "NaN"},
+    "double precision": {"NaN": "NaN"},
+}
+"""The values of each type that are read as another value."""
+
+
+class Declared(NamedTuple):
+    """A column as the catalogue describes it, with each domain replaced by its base type."""
+
+    name: str
+    type: str
+    """The type of the column or, for an array, of its elements."""
+    is_array: bool
+    is_enum: bool
+
+    @property
+    def digits(self) -> tuple[int, int] | None:
+        """The precision and scale of the decimal128 that holds all values of this type, if any."""
+        if not (found := re.fullmatch(r"numeric\((\d+),(-?\d+)\)", self.type)):
+            return None
+        precision, scale = int(found[1]), int(found[2])
+        precision = max(precision, scale, precision - scale)
+        return (precision, max(scale, 0)) if precision <= DECIMAL_DIGITS_MAX else None
+
+
+class Measured(NamedTuple):
+    """The extremes among a column's values. The defaults describe a column without values."""
+
+    depth_min: int = 1
+    depth_max: int = 1
+    whole_digits: int = 0
+    scale: int = 0
+    has_non_finite: bool = False
+
+
+def survey(declared: Declared, measures_digits: bool) -> dict[str, str]:
+    """Return the SQL aggregate for each field of `Measured` that the column's type depends on."""
+    name, found = quoted(declared.name), {}
+    if declared.is_array:
+        found = {f"depth_{end}": f"{end}(array_ndims({name}))" for end in ("min", "max")}
+    if measures_digits and declared.type.startswith("numeric") and not declared.digits:
+        # `scale` is null for NaN and for the infinities.
+        for field, measure in {
+            "whole_digits": "CASE WHEN scale({0}) >= 0 THEN length(trunc(abs({0}))::text) END",
+            "scale": "scale({0})",
+            "has_non_finite": "({0} IS NOT NULL AND scale({0}) IS NULL)::int",
+        }.items():
+            found[field] = (
+                f"max((SELECT max({measure.format('e.e')}) FROM unnest(t.{name}) AS e(e)))"
+                if declared.is_array
+                else f"max({measure.format(name)})"
+            )
+    return found
+
+
+def why_text(declared: Declared, measured: Measured, table: str) -> str:
+    """Return the reason why a column is text, if it would behave differently in the database."""
+    start = f"the column {declared.name} of {table}"
+    if measured.depth_min != measured.depth_max:
+        return (
+            f"{start} is text, because some of its arrays have {measured.depth_min} and some "
+            f"{measured.depth_max} dimensions"
+        )
+    if declared.is_enum or re.match(_ORDERED, declared.type):
+        return (
+            f"{start} has the type {declared.type}, which is read as text. Convert it in a view "
+            "in the database"
+        )
+    return ""
+
+
+def column(declared: Declared, measured: Measured, knows_digits: bool, table: str) -> Column:
+    """Return the Arrow type and SQL expressions for a column of `table`.
+
+    `knows_digits` is true if the digits of a `numeric` were measured. Types that have no Arrow
+    equivalent are read as text. An array of several dimensions is selected as two columns, its
+    elements and its bounds, which `converted` puts together.
+    """
+    import pyarrow as pa
+
+    name = quoted(declared.name)
+    if measured.depth_min != measured.depth_max:
+        return Column(pa.string(), f"{name}::text")
+    base = re.sub(r"\(.*\)", "", declared.type).removesuffix(" without time zone")
+    base = base.replace("character varying", "text")
+    kinds = {
+        "boolean": pa.bool_(),
+        "smallint": pa.int16(),
+        "integer": pa.int32(),
+        "bigint": pa.int64(),
+        "real": pa.float32(),
+        "double precision": pa.float64(),
+        "text": pa.string(),
+        "bytea": pa.binary(),
+        "time": pa.time64("us"),
+        "date": pa.date32(),
+        "timestamp": pa.timestamp("us"),
+        "timestamp with time zone": pa.timestamp("us", "UTC"),
+    }
+    each = "[]" * declared.is_array
+    # The database driver doesn't know arrays of domains, so every array is cast to its base type.
+    selected, compared = f"{name}::{base}[]" if each and base in kinds else name, name
+    if base in kinds:
+        kind, replaced = kinds[base], _REPLACED.get(base, {}).items()
+        if each:
+            for old, new in replaced:
+                selected = f"array_replace({selected}, '{old}', '{new}')"
+        elif replaced:
+            cases = " ".join(f"WHEN '{old}' THEN '{new}'" for old, new in replaced)
+            selected = f"CASE {name} {cases} ELSE {name} END"
+    elif base == "numeric":
+        kind = _numeric(declared, measured if knows_digits else None, table)
+        selected += f"::{'text' if pa.types.is_decimal(kind) else 'float8'}{each}"
+    elif base == "money":
+        kind, selected, compared = pa.decimal128(22, 3), f"{name}::numeric{each}::text{each}", ""
+    else:
+        kind, selected = pa.string(), f"{name}::text{each}"
+        # The cast to text would add /32 to a host's address.
+        if base == "inet":
+            selected = f"{name}::text::text[]" if each else f"abbrev({name})"
+        compared = selected
+    if not each:
+        return Column(kind, selected, compared)
+    for _ in range(measured.depth_max):
+        kind = pa.list_(kind)
+    return Column(kind, selected + f", array_dims({name})" * (measured.depth_max > 1))
+
+
+def _numeric(declared: Declared, measured: Measured | None, table: str) -> Any:
+    """Return a decimal type that holds all values of a `numeric` column, or else a float."""
+    import pyarrow as pa
+
+    if declared.digits:
+        return pa.decimal128(*declared.digits)
+    if measured is None:
+        return pa.float64()
+    digits = measured.whole_digits + measured.scale
+    if not measured.has_non_finite and digits <= DECIMAL_DIGITS_MAX:
+        return pa.decimal128(DECIMAL_DIGITS_MAX, measured.scale)
+    if not measured.has_non_finite and digits <= WIDE_DIGITS_MAX:
+        return pa.decimal256(WIDE_DIGITS_MAX, measured.scale)
+    if digits > FLOAT_DIGITS_MAX:
+        cause = "NaN or an infinity" if measured.has_non_finite else f"{digits} digits"
+        warn(
+            f"the column {declared.name} of {table} is rounded to 64-bit floats, because no "
+            f"decimal type holds {cause}. Cast it in a view in the database, or accept floats "
+            "with ?numeric=float"
+        )
+    return pa.float64()
+
+
+def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
+    """Return the database driver's `batch` in a form that can be cast to `schema`.
+
+    A decimal can't be NaN, so NaN becomes null, and the column's name is added to `with_nan`.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    given, columns = iter(batch.columns), []
+    for field in schema:
+        array, kind, depth = next(given), field.type, 0
+        while pa.types.is_list(kind):
+            kind, depth = kind.value_type, depth + 1
+        values = array.values if depth else array
+        if pa.types.is_decimal(kind):
+            is_nan = pc.is_in(values, pa.array(_NOT_FINITE))
+            if is_nan.true_count:
+                with_nan[field.name] = None
+                values = pc.if_else(is_nan, None, values)
+        if depth > 1:
+            values = _nested(values, next(given).to_pylist(), depth, array.is_null())
+        elif depth:
+            values = pa.ListArray.from_arrays(array.offsets, values, mask=array.is_null())
+        columns.append(values)
+    return pa.record_batch(columns, schema.names)
+
+
+def _nested(values: Any, bounds: list[str | None], depth: int, is_null: Any) -> Any:
+    """Group the elements `values` into one array of `depth` dimensions for each row.
+
+    `bounds` has each row's dimensions, such as "[1:2][1:3]", or None if it has no elements.
+    """
+    import pyarrow as pa
+
+    shapes = [
+        [int(high) - int(low) + 1 for low, high in re.findall(r"(-?\d+):(-?\d+)", row or "")]
+        or [0] * depth
+        for row in bounds
+    ]
+    if any(len(shape) != depth for shape in shapes):
+        raise pa.ArrowInvalid("an array's dimensions changed during the query. Run it again")
+    for level in reversed(range(depth)):
+        lengths = (shape[level] for shape in shapes for _ in range(math.prod(shape[:level])))
+        offsets = pa.array(itertools.accumulate(lengths, initial=0), pa.int32())
+        values = pa.ListArray.from_arrays(offsets, values, mask=None if level else is_null)
+    return values
