@@ -139,7 +139,7 @@ def test_backlog_is_read_in_batches_and_missed_if_it_goes(
 
 def test_file_that_only_some_machines_have_asks_for_tags(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="tags="):
-        Tail(tmp_path / "log")()
+        Tail(tmp_path / "log")(follow=False)
     with pytest.raises(OSError, match="each have their own"):
         files.poll(str(tmp_path), True, files.Position({}, "another machine", 0))
 

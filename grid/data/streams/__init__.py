@@ -3,6 +3,8 @@
 - `stream.py` has the public function and its main loop. Read it first.
 - `windowing.py` assigns events to windows and decides when a window is complete.
 - `files.py`, `kafka.py` and `tcp.py` read the three kinds of source.
+- `generations.py` recognises a log's lines after any rotation, in the files that `log_files.py`
+  lists and reads.
 - `batch.py` defines the batch of records that each source returns.
 """
 

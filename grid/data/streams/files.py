@@ -1,49 +1,57 @@
 """The file source of `grid.windows`, which reads new lines from a file, a folder or a pattern.
 
-Each read is a task. It gets a `Position` that says how far each file has been read, and returns the
-new lines with the next position. If the stream waits for new data (`follow=True`), a line is
-returned only once its newline has been written.
+Each read is a task. It gets a `Position` that says how far the source has been read, and returns
+the new lines with the next position. If the stream waits for new data (`follow=True`), a line is
+returned only once its newline has been written. What the user has to know is printed by the task,
+and so appears once, with the task's result.
 
-The difficulty is log rotation. A log may be renamed, in which case its lines keep their inode. It
-may also be copied and then truncated, in which case its lines move to a new inode. A file therefore
-can't be identified reliably by its name or by its inode. We identify it by a fingerprint, which is
-a hash of the start and the end of the bytes read so far. A file that matches no known fingerprint
-is new and is read from its beginning.
-
-For example, suppose that 500 bytes of `app.log` have been read when it is copied to `app.log.1` and
-truncated. The fingerprint then matches `app.log.1`, which continues at byte 500, and `app.log`
-starts again at byte 0.
+Logs are rotated, so a position doesn't refer to files but to generations, which are the texts
+written between two rotations. `generations.py` explains this, and `log_files.py` lists and reads
+the files.
 
 Lines are grouped into partitions, and are in order within each partition. If the source is a single
-file, that file and its rotated versions form one partition. Otherwise each file is a partition.
+file, all its generations form one partition. Otherwise each generation is a partition.
+
+The script, this task and the next one may each run on another release. Release 871222d knows only
+one `Mark` for each inode, and can't unpickle other classes or more fields. A position therefore has
+such marks, and carries the generations as bytes in one more mark, which that release drops. If they
+are missing, they are rebuilt from the marks.
 """
 
 from __future__ import annotations
 
 import contextlib
-import glob
-import hashlib
+import math
 import os
-import re
+import sys
 import time
 from collections.abc import Hashable
 from typing import Final, NamedTuple
 
+import msgspec
+
 from grid.api.errors import GridError
 from grid.api.folders import sandbox_messages
 from grid.api.session.current import attached
+from grid.data.streams import generations, log_files
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
+from grid.data.streams.generations import Generation, Holders, Sighting
+from grid.data.streams.log_files import File, MovedError
 
 POLL_S: Final = 0.1
-FINGERPRINT_BYTES: Final = 1 << 10
-"""A fingerprint hashes this many bytes from the start, and this many before the read offset."""
-ROTATED: Final = re.compile(r"[.-]\d[\d._-]*$")
-"""The suffixes that logrotate and Python's `logging` add to the name of a rotated file."""
-COMPRESSED: Final = (".gz", ".bz2", ".xz", ".zst", ".zip")
+ROTATION_S: Final = 60
+"""The time after which a copy should have been followed by a truncation, and a compressed file
+should be complete. It only decides when to warn.
+"""
+STATE_KEY: Final = -1
+"""The key of the mark whose `fingerprint` is the encoded `_State`. No inode has this number."""
+SKIPPED: Final = 1 << 62
+"""The offset in a compressed file that is not to be read. Finding its real end would take long."""
+_TAGS_HINT: Final = "if only some machines have it, tag them and pass tags=[...]"
 
 
 class Mark(NamedTuple):
-    """The record of how far one file has been read."""
+    """The record of how far one file has been read, as release 871222d understands it."""
 
     path: str
     offset: int
@@ -58,7 +66,7 @@ class Position(NamedTuple):
     """The record of how far all files of the source have been read."""
 
     marks: dict[int, Mark]
-    """The mark of each file, by its inode."""
+    """The mark of each file by its inode, and the mark under `STATE_KEY`."""
     machine: str
     """The host name of the machine that did the read."""
     folder: int
@@ -67,20 +75,28 @@ class Position(NamedTuple):
     """
 
 
-class _MovedError(Exception):
-    """A file was rotated while the source was being read."""
+class _State(msgspec.Struct, array_like=True):
+    """What one poll passes to the next. Checkpoints contain it, so fields can only be appended."""
+
+    generations: list[Generation] = []
+    partitions: int = 0
+    """The number of generations so far. Their partitions count down from -1, unlike inodes."""
+    waiting: bool = False
+    """True if the source has not appeared yet."""
+    told: list[str] = []
+    """The kinds of message that have been printed, and are not printed again."""
 
 
 def read(source: str, follow: bool, position: Position | None) -> Batch:
     """Return the next lines of `source`. If `follow` is true, wait up to `WAIT_S` for some.
 
-    Raises OSError if the source is missing, or if a file was removed before all its lines were
-    read. Raises ValueError for a compressed file or an overlong line, and GridError if the sandbox
-    hides the source.
+    Raises OSError if the source is missing and is not followed, or if a file was removed before all
+    its lines were read. Raises ValueError for an overlong line or a file that can't be
+    decompressed, and GridError if the sandbox hides the source.
     """
     deadline_s = time.monotonic() + WAIT_S
     while True:
-        with contextlib.suppress(_MovedError):
+        with contextlib.suppress(MovedError):
             batch = poll(source, follow, position)
             position = batch.position
             if batch.records or batch.behind or not follow or time.monotonic() > deadline_s:
@@ -91,10 +107,8 @@ def read(source: str, follow: bool, position: Position | None) -> Batch:
 def poll(source: str, follow: bool, position: Position | None) -> Batch:
     """Return the next lines of `source` without waiting.
 
-    Raises the same errors as `read`, and `_MovedError` if a rotation interfered with the read.
+    Raises the same errors as `read`, and `MovedError` if a rotation interfered with the read.
     """
-    single = os.path.isfile(source) or not (os.path.isdir(source) or glob.has_magic(source))
-    machine, folder = os.uname().nodename, _folder_of(source)
     session = attached()
     if (
         position is None
@@ -102,185 +116,240 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         and session.setup.sandbox
         and sandbox_messages.hides(source, session.setup.sandbox)
     ):
-        raise GridError(
-            f"{sandbox_messages.hidden_path_message(folder, session.setup)}; "
-            "if only some machines have it, tag them and pass tags=[...]"
-        )
-    listed = _list(source, single)
-    missing = not os.path.isfile(source) if single else not listed and not follow
-    if not os.path.isdir(folder) or (position is None and missing):
-        raise FileNotFoundError(
-            f"{machine} has no {source}: if only some machines have it, "
-            "tag them and pass tags=[...]"
-        )
-    after = Position({}, machine, os.stat(folder).st_ino)
-    if position is not None and position.machine != machine and position.folder != after.folder:
-        raise OSError(
-            f"{machine} and {position.machine} each have their own {source}: "
-            "tag one of these machines and pass tags=[...]"
-        )
-    try:
-        batch = _read_all(listed, position, after, source if single else "", follow)
-    except FileNotFoundError:
-        raise _MovedError from None
-    # List the files again. If one was renamed, replaced or truncated during the read, the batch may
-    # mix the contents of different files and must be discarded.
-    again = _list(source, single)
-    known = position.marks if position is not None else {}
-    if any(status.st_ino in known and path not in listed for path, status in again.items()) or any(
-        path not in again
-        or again[path].st_ino != status.st_ino
-        or again[path].st_size < status.st_size
-        for path, status in listed.items()
-    ):
-        raise _MovedError
-    return batch
+        hidden = sandbox_messages.hidden_path_message(log_files.folder_of(source), session.setup)
+        raise GridError(f"{hidden}; {_TAGS_HINT}")
+    return _Poll(source, follow, position).run()
 
 
-def _read_all(
-    listed: dict[str, os.stat_result],
-    before: Position | None,
-    after: Position,
-    single: str,
-    follow: bool,
-) -> Batch:
-    """Read one batch from the `listed` files, starting at `before` and adding new marks to `after`.
+class _Poll:
+    """One look at the source. It has no effect unless the files stay in place until its end."""
 
-    `single` is the source's path if the source is a single file, and is empty otherwise.
-    """
-    offsets = _offsets(listed, before.marks if before is not None else {})
-    records: dict[Hashable, list[bytes]] = {}
-    behind: list[Hashable] = []
-    # The first read returns no lines and only records which files exist. Its result is therefore
-    # small enough to be kept in the job's replicated log. If the script's machine fails, the script
-    # is restarted on another machine and gets that recorded result. The stream thus begins with the
-    # same files, even if they have been rotated since.
-    room = 0 if before is None else BATCH_BYTES
-    for path, offset in offsets.items():
-        status = listed[path]
-        old = before.marks.get(status.st_ino) if before is not None else None
-        if old is not None and old.stamp == _stamp(status):
-            after.marks[status.st_ino] = old._replace(path=path)
-            continue
-        if before is None and single and path != single:
-            # Skip this file, because it was rotated before the stream began.
-            offset = status.st_size
-        data = _bytes(path, offset, min(room, status.st_size - offset))
-        more = offset + len(data) < status.st_size
-        if more or follow:
+    def __init__(self, source: str, follow: bool, before: Position | None) -> None:
+        self._source, self._follow, self._before = source, follow, before
+        self._single = log_files.is_single(source)
+        self._state = _State(waiting=True) if before is None else _state_of(before)
+        self._messages: list[str] = []
+        folder = log_files.folder_of(source)
+        self._after = Position(
+            {}, os.uname().nodename, os.stat(folder).st_ino if os.path.isdir(folder) else 0
+        )
+
+    def run(self) -> Batch:
+        self._check_machine()
+        state = self._state
+        known = {seen.inode: seen.path for each in state.generations for seen in each.sightings}
+        files = log_files.oldest_first(log_files.listing(self._source, self._follow, known))
+        self._check_presence(files)
+        try:
+            holders = generations.assign(state.generations, self._readable(files))
+            if self._follow:
+                generations.carry_cut_lines(state.generations, holders)
+            batch = self._read({each: held for each, held in holders.items() if held})
+            log_files.confirm(files, self._source, self._follow, known)
+        except FileNotFoundError:
+            raise MovedError from None
+        self._report_losses([each for each, held in holders.items() if not held], files)
+        self._report_doubts(holders, files)
+        self._after.marks[STATE_KEY] = Mark("", 0, msgspec.msgpack.encode(state), (0, 0))
+        for message in self._messages:
+            print(f"grid: {message}", file=sys.stderr)
+        return batch
+
+    def _check_machine(self) -> None:
+        """Raise OSError if the previous poll saw another machine's files."""
+        before, after = self._before, self._after
+        if before is None or before.machine == after.machine or before.folder == after.folder:
+            return
+        if not self._state.waiting:
+            raise OSError(
+                f"{after.machine} and {before.machine} each have their own {self._source}: "
+                "tag one of these machines and pass tags=[...]"
+                if after.folder
+                else self._absence()
+            )
+        # Nothing has been read, so the stream can begin again here.
+        self._before, self._state.generations = None, []
+
+    def _check_presence(self, files: list[File]) -> None:
+        """Wait for a source that has not appeared, or raise FileNotFoundError."""
+        state = self._state
+        if any(file.named for file in files) or (self._follow and os.path.isdir(self._source)):
+            state.waiting = False
+        elif state.waiting and self._follow:
+            self._tell(
+                "waiting", f"waiting for {self._source} on {self._after.machine}: {_TAGS_HINT}"
+            )
+        elif state.waiting or not self._after.folder:
+            raise FileNotFoundError(self._absence())
+
+    def _absence(self) -> str:
+        return f"{self._after.machine} has no {self._source}: {_TAGS_HINT}"
+
+    def _readable(self, files: list[File]) -> list[File]:
+        """Return the files that are plain, or compressed in a format that can be read."""
+        for file in files:
+            if file.named and file.path.endswith(log_files.UNREADABLE):
+                self._cannot_read(
+                    f"{file.path} is compressed in a format that a stream can't read: "
+                    "use gzip, bzip2 or xz, or name the other files by a pattern",
+                    fatal=self._before is None,
+                )
+        return [file for file in files if not file.path.endswith(log_files.UNREADABLE)]
+
+    def _read(self, holders: Holders) -> Batch:
+        """Read one batch, and record the generations and their marks for the next poll."""
+        records: dict[Hashable, list[bytes]] = {}
+        behind: list[Hashable] = []
+        # The first read returns no lines and only records which files exist. Its result is
+        # therefore small enough to be kept in the job's replicated log. If the script's machine
+        # fails, the script is restarted on another machine and gets that recorded result. The
+        # stream thus begins with the same files, even if they have been rotated since.
+        room = 0 if self._before is None else BATCH_BYTES
+        began_ns = self._began_ns(holders)
+        for generation, held in holders.items():
+            file = held[0]
+            if not generation.sightings:
+                self._state.partitions += 1
+                generation.partition = -self._state.partitions
+                if self._predates_stream(file, began_ns):
+                    generation.offset = SKIPPED if file.compressed else file.size
+            partition = self._source if self._single else generation.partition
+            if generation.behind or not any(s.is_unchanged(file) for s in generation.sightings):
+                data = self._take(generation, file, room)
+                room = 0 if generation.behind else max(0, room - len(data))
+                if lines := _lines(data):
+                    records.setdefault(partition, []).extend(lines)
+            if generation.behind:
+                behind.append(partition)
+            generation.sightings = [generations.sight(generation, each) for each in held]
+            self._after.marks[file.inode] = Mark(
+                file.path,
+                min(generation.offset, file.known_length or 0),
+                generation.fingerprint,
+                None if generation.behind else (file.size, file.mtime_ns),
+            )
+        # A damaged file is not remembered, so that it is tried again once it is complete.
+        self._state.generations = [
+            each for each, held in holders.items() if each.offset or not held[0].damage
+        ]
+        return Batch(records, behind, self._after)
+
+    def _take(self, generation: Generation, file: File, room: int) -> bytes:
+        """Return the next whole lines of `generation`, up to `room` bytes, and move its offset."""
+        if generation.offset == SKIPPED:
+            return b""
+        if file.compressed and not room:
+            generation.behind = True
+            return b""
+        start = file.after_hole(generation.offset)
+        data = file.text(start, max(0, min(room, file.length - start)))
+        generation.behind = start + len(data) < file.length
+        if generation.behind or self._follow:
             data = data[: data.rfind(b"\n") + 1]
-        if more and not data and room == BATCH_BYTES < status.st_size - offset:
+        if generation.behind and not data and room == BATCH_BYTES:
             raise ValueError(
-                f"{path} has a line of more than {BATCH_BYTES >> 20} MiB: "
+                f"{file.path} has a line of more than {BATCH_BYTES >> 20} MiB: "
                 "a stream can read only text that is divided into shorter lines"
             )
-        room, offset = 0 if more else room - len(data), offset + len(data)
-        partition = single or status.st_ino
         if data:
-            records.setdefault(partition, []).extend(lines_of(data))
-        if more:
-            behind.append(partition)
-        after.marks[status.st_ino] = Mark(
-            path, offset, _fingerprint(path, offset), None if more else _stamp(status)
-        )
-    return Batch(records, behind, after)
+            generation.offset = start + len(data)
+            data, generation.carried = generation.carried + data, b""
+        if not file.compressed:
+            generation.fingerprint = file.fingerprint(min(generation.offset, file.length))
+        return data
 
+    def _began_ns(self, holders: Holders) -> float:
+        """Return the time up to which files are old if the previous poll didn't list them."""
+        if self._before is None:
+            return math.inf
+        if STATE_KEY in self._before.marks:
+            return -math.inf
+        if stamps := [mark.stamp[1] for mark in self._before.marks.values() if mark.stamp]:
+            return max(stamps)
+        known = [held[0].mtime_ns for each, held in holders.items() if each.sightings]
+        return min(known, default=math.inf)
 
-def _offsets(listed: dict[str, os.stat_result], marks: dict[int, Mark]) -> dict[str, int]:
-    """Return the offset at which reading continues in each of the `listed` files.
+    def _predates_stream(self, file: File, began_ns: float) -> bool:
+        """Return whether a new generation was rotated out of the source before the stream began.
 
-    A file is matched with a mark first by its inode, and otherwise by its name without the rotation
-    suffix. Raises OSError if a file that was known to have unread lines has disappeared.
-    """
-    found: dict[str, int] = {}
-    left = dict(marks)
-    for path, status in listed.items():
-        mark = marks.get(status.st_ino)
-        if mark is not None and (
-            mark.stamp == _stamp(status) or _fingerprint(path, mark.offset) == mark.fingerprint
-        ):
-            found[path] = left.pop(status.st_ino).offset
-    for path in [path for path in listed if path not in found]:
-        original = ROTATED.sub("", path)
-        for inode, mark in left.items():
-            if (
-                mark.path in (path, original)
-                and _fingerprint(path, mark.offset) == mark.fingerprint
-            ):
-                found[path] = left.pop(inode).offset
-                break
-        else:
-            size = listed[path].st_size
-            if (
-                original == path
-                or original not in listed
-                or _fingerprint(original, size) != _fingerprint(path, size)
-            ):
-                # The file is new, so read it from the start. The condition above excludes a rotated
-                # copy whose original has not been truncated yet. If that copy were read too, the
-                # same lines would come from both files.
-                found[path] = 0
-    for mark in left.values():
-        if mark.stamp is None:
-            raise OSError(
-                f"{mark.path} was removed before the stream had read all of it: "
-                "keep the source's files for longer"
+        Release 871222d listed a single file's plain rotated versions, and no others. All others
+        seem new after one of its polls, and only their age tells whether they are.
+        """
+        was_listed = self._before is not None and self._single and not file.compressed
+        return not file.named and not was_listed and file.mtime_ns <= began_ns
+
+    def _report_losses(self, gone: list[Generation], files: list[File]) -> None:
+        """Raise OSError if unread lines are gone, and warn if unseen lines may be."""
+        paths = {file.path for file in files}
+        for generation in gone:
+            seen = generation.sightings[0]
+            if generation.behind:
+                raise OSError(
+                    f"{seen.path} was removed before the stream had read all of it: "
+                    "keep the source's files for longer"
+                )
+            if seen.compressed or not paths.isdisjoint(log_files.originals(seen.path, True)):
+                continue  # The file was rotated earlier, so its removal is routine.
+            # Files may be removed from a folder all the time, so that is reported only once.
+            self._tell(
+                "" if self._single or seen.path in paths else "removed",
+                f"warning: {seen.path} was removed or overwritten, so any lines that it got since "
+                "the stream last read it are lost: rotate it to a name such as "
+                f"{os.path.basename(seen.path)}.1, and keep rotated files for longer",
             )
-    return {path: found[path] for path in listed if path in found}
+
+    def _report_doubts(self, holders: Holders, files: list[File]) -> None:
+        """Report damaged files and copies, once no rotation in progress can explain them."""
+
+        def is_final(file: File) -> bool:
+            return file.wanted and (not self._follow or generations.age_s(file) > ROTATION_S)
+
+        for file in files:
+            if file.damage and is_final(file):
+                self._cannot_read(
+                    f"{file.path} can't be decompressed ({file.damage}): restore or remove it",
+                    fatal=not self._follow,
+                )
+        for held in holders.values():
+            for copy in held[1:]:
+                if held[0].path in copy.originals and is_final(copy):
+                    self._tell(
+                        "copy",
+                        f"warning: {copy.path} repeats the beginning of {held[0].path}, so its "
+                        "lines count only once: if it is not a copy, give it an unrelated name",
+                    )
+
+    def _cannot_read(self, why: str, fatal: bool) -> None:
+        if fatal:
+            raise ValueError(why)
+        self._tell("unreadable", f"warning: lines are left out, because {why}")
+
+    def _tell(self, kind: str, message: str) -> None:
+        """Print `message` if the poll succeeds. A message with a `kind` appears once a stream."""
+        if kind not in self._state.told:
+            self._messages.append(message)
+            self._state.told += [kind] if kind else []
 
 
-def _list(source: str, single: bool) -> dict[str, os.stat_result]:
-    """Return the status of each of the source's files, by path and with the oldest file first.
-
-    A file with several names is listed once. Raises ValueError if a file is compressed.
-    """
-    if single:
-        paths = [
-            source,
-            *(
-                path
-                for path in glob.glob(glob.escape(source) + "?*")
-                if ROTATED.fullmatch(path[len(source) :])
-            ),
+def _state_of(position: Position) -> _State:
+    """Return the state in `position`, or rebuild it from the marks of release 871222d."""
+    if STATE_KEY in position.marks:
+        return msgspec.msgpack.decode(position.marks[STATE_KEY].fingerprint, type=_State)
+    return _State(
+        [
+            Generation(
+                inode,
+                offset,
+                behind=stamp is None,
+                sightings=[Sighting(path, inode, *(stamp or (0, 0)), offset, fingerprint)],
+            )
+            for inode, (path, offset, fingerprint, stamp) in position.marks.items()
         ]
-    else:
-        paths = glob.glob(
-            os.path.join(glob.escape(source), "**") if os.path.isdir(source) else source,
-            recursive=True,
-        )
-    found: dict[int, tuple[str, os.stat_result]] = {}
-    for path in sorted(filter(os.path.isfile, paths)):
-        if path.endswith(COMPRESSED):
-            raise ValueError(
-                f"{path} is compressed, and a stream reads plain lines: "
-                "name the other files by a pattern"
-            )
-        with contextlib.suppress(FileNotFoundError):
-            status = os.stat(path)
-            found.setdefault(status.st_ino, (path, status))
-    return dict(sorted(found.values(), key=lambda each: (each[0] == source, each[1].st_mtime_ns)))
+    )
 
 
-def _folder_of(source: str) -> str:
-    """Return the folder that contains the source's files, without any wildcards."""
-    folder = source if os.path.isdir(source) else os.path.dirname(source)
-    while glob.has_magic(folder) and not os.path.isdir(folder):
-        folder = os.path.dirname(folder)
-    return folder or "."
-
-
-def _stamp(status: os.stat_result) -> tuple[int, int]:
-    return status.st_size, status.st_mtime_ns
-
-
-def _bytes(path: str, offset: int, size: int) -> bytes:
-    with open(path, "rb") as file:
-        return os.pread(file.fileno(), max(0, size), offset)
-
-
-def _fingerprint(path: str, offset: int) -> bytes:
-    """Return a hash that identifies the first `offset` bytes of a file by their start and end."""
-    size = min(offset, FINGERPRINT_BYTES)
-    return hashlib.blake2b(
-        _bytes(path, 0, size) + _bytes(path, offset - size, size), digest_size=8
-    ).digest()
+def _lines(data: bytes) -> list[bytes]:
+    """Return the lines of `data`, without any holes between them."""
+    if b"\0" not in data:
+        return lines_of(data)
+    return [text for line in lines_of(data) if (text := line.lstrip(b"\0"))]

@@ -1,0 +1,319 @@
+"""Decides which files hold lines that a stream has already read, however they were rotated.
+
+The problem. A stream must remember how far it has read, but a file has no lasting identity:
+
+- Its name changes when it is renamed, and the old name then belongs to other lines.
+- Its inode changes when it is copied or compressed. After a truncation the old inode holds other
+  lines, and after a removal the file system gives the inode to the next new file.
+- Its first lines may be a header that every file has, and two logs may even have the same text.
+- During a rotation, the same lines are in two files, and either may have more than the other.
+
+The model. What lasts is not the file but the text. A *generation* is the text that was written to a
+log between two rotations. It only ever grows at its end. A file *holds* a generation if its
+uncompressed content is a beginning of that text. Renaming, copying, compressing, truncating and
+removing merely change which files hold which generation. So the stream keeps one offset for each
+generation, and none for files. It reads on from that offset in the longest file that holds the
+generation.
+
+The invariant. Each file holds at most one generation, and of any two files that hold the same one,
+the shorter is the beginning of the longer. Offsets never decrease. Hence no line is read twice, and
+every line is read that is in some file.
+
+Recognising a generation. Each poll records a `Sighting` of every file: its name, inode and length,
+and a fingerprint of its text up to that length. The next poll assigns the files in three steps.
+
+1. A file continues a sighting if it still begins with the text that was seen, and if a rotation
+   could have led from the one to the other: it has the same inode or path, or a name that is
+   derived from that path. The text rules out reused names and inodes, and the descent keeps
+   unrelated logs with equal texts apart. Each sighting is continued at most once. Longer sightings
+   choose first, because a header alone proves little. They prefer their own inode, and then the
+   oldest file, because generations are rotated in the order in which they were written.
+2. If that leaves a generation without a file, it may be in a copy that is shorter than what was
+   seen, and which the stream never saw beside its original. The beginning of the text decides.
+3. Any other file is a copy if it is the beginning of the file that it is named after, and then
+   holds the same generation. Otherwise it holds a new generation, which is read from its start.
+
+For example, logrotate's `copytruncate` runs beside a writer. A and B are generations:
+
+    event                 app.log      app.log.1   the stream
+    1 and 2 are written   A: 1 2                   reads 1 2
+    copy, 3 is written    A: 1 2 3     A: 1 2      finds a copy (step 3), and reads 3
+    truncate, 4           B: 4         A: 1 2      is past the end of A's file, and reads 4
+
+Had the stream not polled in the middle, line 3 would have been in no file. Had it been behind, it
+would have read the rest of A from `app.log.1`, or later from `app.log.2.gz`.
+
+Sometimes two files begin with all that was seen of a generation, because that was only a header.
+Step 1 may then choose the wrong one. This is harmless: the header is skipped in one file and read
+in the other, which gives the same lines.
+
+One case can't be decided. If a whole generation is the beginning of the next one, the files look
+exactly like a copy that awaits its truncation. They are taken for that, and `files.py` warns if no
+truncation follows.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from grid.data.streams.batch import BATCH_BYTES
+from grid.data.streams.log_files import (
+    FINGERPRINT_BYTES,
+    File,
+    current_paths,
+    originals,
+    plain_name,
+)
+
+SETTLED_S: Final = 10
+"""The age from which a file's size and modification time prove that it has not changed. File times
+are coarse, so a younger file could be rewritten without a change of either.
+"""
+
+
+class Sighting(msgspec.Struct, array_like=True):
+    """What a poll saw of one file. Checkpoints contain it, so fields can only be appended."""
+
+    path: str
+    inode: int
+    size: int
+    mtime_ns: int
+    length: int
+    """The length of the text that was seen. It is 0 if a compressed file wasn't measured."""
+    fingerprint: bytes
+    """The fingerprint of that text, or of all stored bytes if the file is compressed."""
+    settled: bool = False
+    """True if the file was compressed, or older than `SETTLED_S`."""
+    head: bytes = b""
+    """The beginning of the text. To keep checkpoints small, a settled file has none."""
+
+    @property
+    def compressed(self) -> bool:
+        return plain_name(self.path) != self.path
+
+    def is_unchanged(self, file: File) -> bool:
+        """Return whether `file` is known to be the same without reading it."""
+        stamp = file.inode, file.size, file.mtime_ns
+        return self.settled and stamp == (self.inode, self.size, self.mtime_ns)
+
+    def is_beginning_of(self, file: File) -> bool:
+        """Return whether `file` begins with the text that was seen."""
+        if self.compressed:
+            return file.size >= self.size and self.fingerprint == file.fingerprint(self.size, True)
+        return file.length >= self.length and self.fingerprint == file.fingerprint(self.length)
+
+
+class Generation(msgspec.Struct, array_like=True, eq=False):
+    """The text that was written to a log between two rotations, and how far it has been read."""
+
+    partition: int = 0
+    """The number under which a folder or a pattern reports this generation's lines."""
+    offset: int = 0
+    behind: bool = False
+    """True if the last poll left lines unread."""
+    sightings: list[Sighting] = []
+    """The files that held the generation at the last poll, with the longest first."""
+    carried: bytes = b""
+    """The beginning of the first line, if a truncation left it in the previous generation."""
+    fingerprint: bytes = b""
+    """The fingerprint of the text that has been read, for `files.Mark`."""
+
+
+Holders = dict[Generation, list[File]]
+
+
+def assign(known: list[Generation], files: list[File]) -> Holders:
+    """Return the files that hold each generation, in the order in which to read the generations.
+
+    `files` has the oldest file first. A known generation that no file holds has an empty list, and
+    a new generation has no sightings. An empty generation is forgotten, since any file would
+    continue it.
+    """
+    holders: Holders = {
+        generation: []
+        for generation in known
+        if generation.behind or generation.carried or generation.offset or _has_text(generation)
+    }
+    by_path = {file.path: file for file in files}
+    inodes = {seen.path: seen.inode for each in known for seen in each.sightings}
+    seen_inodes = {seen.inode for each in known for seen in each.sightings if seen.compressed}
+    free = dict.fromkeys(
+        file
+        for file in files
+        if file.inode in seen_inodes or not _is_being_compressed(file, by_path)
+    )
+    _continue_sightings(holders, free)
+    _find_short_copies(holders, free)
+    _add_other_files(holders, free, by_path, inodes)
+    current = current_paths(files)
+    for held in holders.values():
+        if len(held) > 1:
+            held.sort(key=lambda file: (-file.length, file.path not in current))
+    # The generation that is still being written comes after those that were rotated.
+    order = sorted(holders, key=lambda each: any(file.path in current for file in holders[each]))
+    return {generation: holders[generation] for generation in order}
+
+
+def _has_text(generation: Generation) -> bool:
+    return any(seen.length for seen in generation.sightings)
+
+
+def _is_being_compressed(file: File, by_path: dict[str, File]) -> bool:
+    """Return whether `file` is a compressed version, perhaps unfinished, of another listed file."""
+    plain = by_path.get(plain_name(file.path), file)
+    return plain is not file and plain.text(0, FINGERPRINT_BYTES).startswith(
+        file.text(0, FINGERPRINT_BYTES)[: plain.length]
+    )
+
+
+def _continue_sightings(holders: Holders, free: dict[File, None]) -> None:
+    """Do step 1: move the files that continue a sighting from `free` to `holders`."""
+    by_inode = {file.inode: file for file in free}
+    changed: list[tuple[Generation, Sighting]] = []
+    for generation, held in holders.items():
+        same = [(seen, by_inode.get(seen.inode)) for seen in generation.sightings]
+        for seen, file in same:
+            if file is not None and seen.is_unchanged(file) and file.compressed == seen.compressed:
+                file.known_length = (seen.length or None) if file.compressed else file.size
+                if len(same) == 1:
+                    held.append(file)
+                    del free[file]
+                    continue
+            changed.append((generation, seen))
+    descendants = _Descendants(free)
+    for generation, seen in sorted(changed, key=lambda each: -each[1].length):
+        held = holders[generation]
+        for file in descendants.of(seen):
+            if (
+                file in free
+                and seen.is_beginning_of(file)
+                and all(file.agrees_with(other) for other in held)
+            ):
+                held.append(file)
+                del free[file]
+                break
+
+
+class _Descendants:
+    """An index of the files that a rotation could have made from a file that was seen."""
+
+    def __init__(self, files: dict[File, None]) -> None:
+        self._by_inode = {file.inode: file for file in files}
+        self._rank = {file: rank for rank, file in enumerate(files)}
+        self._by_origin: dict[str, list[File]] = {}
+        for file in files:
+            for path in dict.fromkeys([file.path, plain_name(file.path), *file.originals]):
+                self._by_origin.setdefault(path, []).append(file)
+
+    def of(self, seen: Sighting) -> Iterator[File]:
+        """Yield the file with the same inode, and then the others with the oldest first."""
+        same = self._by_inode.get(seen.inode)
+        if same is not None and same.compressed == seen.compressed:
+            yield same
+        found = list(self._by_origin.get(seen.path, ()))
+        for path in originals(seen.path, follow=True):
+            # A rotated file may be renumbered when it is compressed: `log.1` becomes `log.2.gz`.
+            found += [file for file in self._by_origin.get(path, ()) if file.compressed]
+        yield from sorted(found, key=self._rank.__getitem__)
+
+
+def _find_short_copies(holders: Holders, free: dict[File, None]) -> None:
+    """Do step 2: give each generation that has no file a copy that lacks its last lines."""
+    for generation, held in holders.items():
+        seen = generation.sightings[0]
+        for file in () if held else free:
+            if seen.path not in file.originals or not 0 < file.length < seen.length:
+                continue
+            # Without the head, the time decides: a later generation can't be the older file.
+            if (
+                seen.head.startswith(file.text(0, len(seen.head)))
+                if seen.head
+                else file.mtime_ns <= seen.mtime_ns
+            ):
+                held.append(file)
+                del free[file]
+                break
+
+
+def _add_other_files(
+    holders: Holders, free: dict[File, None], by_path: dict[str, File], inodes: dict[str, int]
+) -> None:
+    """Do step 3: add each free file as a copy or as a new generation.
+
+    `inodes` has the inode that each path had at the last poll.
+    """
+    copies: list[tuple[File, File]] = []
+    for file in free:
+        for original in (by_path[path] for path in file.originals if path in by_path):
+            # A log whose inode has changed is rotated by renaming, which makes no copies.
+            if (
+                inodes.get(original.path, original.inode) == original.inode
+                and not file.compressed
+                and file.length <= original.length
+                and file.agrees_with(original)
+            ):
+                copies.append((file, original))
+                break
+        else:
+            if file.wanted:
+                holders[Generation()] = [file]
+    held_with = {file: held for held in holders.values() for file in held}
+    for file, original in sorted(copies, key=lambda pair: len(pair[0].path)):
+        # A file that is empty or all hole fits every text, so it is left out until it has some.
+        if file.after_hole(0) < file.length and original in held_with:
+            held_with[file] = held_with[original]
+            held_with[file].append(file)
+
+
+def carry_cut_lines(known: list[Generation], holders: Holders) -> None:
+    """Give each generation that a truncation began in mid-line the beginning of that line.
+
+    A writer that buffers its output writes blocks instead of lines, and doesn't notice a
+    truncation. The copy then ends with one part of a line, and the log begins with the other.
+    """
+    before = {(seen.path, seen.inode): each for each in known for seen in each.sightings}
+    rotated: dict[str, list[Generation]] = {}
+    for generation, held in holders.items():
+        for path in held[0].originals if held else ():
+            rotated.setdefault(path, []).append(generation)
+    for newest, held in holders.items():
+        if not held or (previous := before.get((held[0].path, held[0].inode))) is None:
+            continue
+        chain = [
+            each
+            for each in rotated.get(held[0].path, ())
+            if each is previous or (not each.sightings and holders[each][0].length)
+        ]
+        for older, newer in zip(chain, [*chain[1:], newest], strict=False):
+            file = holders[older][0]
+            if newer.offset == 0 and file.length and file.text(file.length - 1, 1) != b"\n":
+                start = max(file.after_hole(older.offset), file.length - BATCH_BYTES)
+                rest = older.carried + file.text(start, max(0, file.length - start))
+                newer.carried = rest.rpartition(b"\n")[2]
+
+
+def sight(generation: Generation, file: File) -> Sighting:
+    """Return the record by which the next poll recognises `file`, which holds `generation`."""
+    for seen in generation.sightings:
+        if seen.is_unchanged(file):
+            length = (file.known_length or 0) if file.compressed else seen.length
+            return msgspec.structs.replace(seen, path=file.path, length=length)
+    stamp = file.path, file.inode, file.size, file.mtime_ns
+    if file.compressed:
+        return Sighting(*stamp, file.known_length or 0, file.fingerprint(file.size, True), True)
+    length = file.length
+    if length and file.text(length - 1, 1) == b"\0":
+        # The writer may have reserved this space, and will then overwrite it.
+        length = min(length, generation.offset)
+    settled = age_s(file) > SETTLED_S
+    head = b"" if settled else file.text(0, min(length, FINGERPRINT_BYTES))
+    return Sighting(*stamp, length, file.fingerprint(length), settled, head.rstrip(b"\0"))
+
+
+def age_s(file: File) -> float:
+    """Return the time since `file` was last written."""
+    return time.time() - file.mtime_ns / 1e9

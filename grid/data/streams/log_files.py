@@ -1,0 +1,336 @@
+"""Lists the files of a stream's source, and reads their text while they may be rotated.
+
+Nothing can be locked against a rotation, so a poll is an optimistic transaction. A `File` remembers
+each piece that was read from it. At the end of the poll, `confirm` lists the files again and reads
+the pieces again. If anything differs, it raises `MovedError` and the poll is discarded.
+
+Names only say which files may be related. `generations.py` decides by their text whether they are.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import functools
+import glob
+import hashlib
+import importlib
+import os
+import re
+import stat
+from collections.abc import Iterable
+from typing import Final
+
+from grid.data.streams.batch import BATCH_BYTES
+
+FINGERPRINT_BYTES: Final = 1 << 10
+"""A fingerprint hashes this many bytes from the start of a text, and this many from its end."""
+BLOCK_BYTES: Final = 1 << 20
+"""The amount that is held in memory while a file is scanned."""
+ROTATED: Final = re.compile(r"[.-]\d[\d._-]*")
+"""The suffixes that logrotate and Python's `logging` add to the name of a rotated file."""
+NAMES_CACHED_MAX: Final = 20_000
+"""The number of file names whose analysis is kept, since every poll needs it for every file."""
+DECOMPRESSORS: Final = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma"}
+"""The module of the standard library that reads each kind of compressed file."""
+UNREADABLE: Final = (".zst", ".zip", ".lz4", ".Z")
+"""The extensions of compressed files that the standard library can't read as one text."""
+
+
+class MovedError(Exception):
+    """A file was rotated while the source was being read."""
+
+
+class File:
+    """One file, as it was when the source was listed. Offsets refer to its uncompressed text."""
+
+    def __init__(
+        self, path: str, status: os.stat_result, named: bool, rotated: bool, follow: bool
+    ) -> None:
+        self.path = path
+        self.inode, self.size, self.mtime_ns = status.st_ino, status.st_size, status.st_mtime_ns
+        self.named = named
+        """True if the source itself matches the file's name."""
+        self.wanted = named or rotated
+        """True if the name makes the file a part of the source. Any other file is read only if it
+        holds a text that the stream already knows.
+        """
+        self.compressed = plain_name(path) != path
+        self.originals = originals(path, follow)
+        self.known_length: int | None = None if self.compressed else self.size
+        self.damage = ""
+        """The reason why the file can't be decompressed, once `length` has found one."""
+        self._pieces: dict[tuple[int, int], bytes] = {}
+
+    @property
+    def length(self) -> int:
+        """The length of the text. It is 0 for a compressed file that is damaged or unfinished."""
+        if self.known_length is None:
+            self.known_length, self.damage = self._decompressor().measure()
+        return self.known_length
+
+    def text(self, offset: int, size: int) -> bytes:
+        """Return `size` bytes of the text from `offset`, or fewer at its end."""
+        if self.compressed:
+            return self._decompressor().read(offset, size)
+        return self.stored(offset, size)
+
+    def stored(self, offset: int, size: int) -> bytes:
+        """Return bytes as they are on disk. Raises MovedError if the file has shrunk or moved."""
+        piece = offset, min(size, self.size - offset)
+        if piece[1] <= 0:
+            return b""
+        if piece not in self._pieces:
+            self._pieces[piece] = self._read(*piece)
+        return self._pieces[piece]
+
+    def fingerprint(self, length: int, stored: bool = False) -> bytes:
+        """Return a hash of the start and the end of the first `length` bytes of the text.
+
+        With `stored`, the hash is that of the bytes on disk. Checkpoints contain fingerprints, so
+        the formula can't change.
+        """
+        read, size = self.stored if stored else self.text, min(length, FINGERPRINT_BYTES)
+        return hashlib.blake2b(read(0, size) + read(length - size, size), digest_size=8).digest()
+
+    def agrees_with(self, other: File) -> bool:
+        """Return whether the shorter of the two texts is the beginning of the longer one."""
+        length = min(self.length, other.length)
+        return self.fingerprint(length) == other.fingerprint(length)
+
+    def after_hole(self, offset: int) -> int:
+        """Return the offset of the first byte from `offset` on that is not NUL, or else `length`.
+
+        A writer without O_APPEND keeps its offset when its file is truncated. Its next write leaves
+        a hole that reads as NUL bytes, and is as long as all that it has ever written.
+        """
+        if self.text(offset, 1) != b"\0":
+            return offset
+        if not self.compressed:
+            # This only saves time, and not every file system can do it.
+            with contextlib.suppress(OSError), open(self.path, "rb") as file:
+                offset = os.lseek(file.fileno(), offset, os.SEEK_DATA)
+        read = self.text if self.compressed else self._read
+        while offset < self.length:
+            block = read(offset, min(BLOCK_BYTES, self.length - offset))
+            if block.count(0) < len(block) or not block:
+                return offset + len(block) - len(block.lstrip(b"\0"))
+            offset += len(block)
+        return self.length
+
+    def is_as_read(self) -> bool:
+        """Return whether the file still has all the bytes that were read from it."""
+        return all(self._read(*piece) == data for piece, data in self._pieces.items())
+
+    def _read(self, offset: int, size: int) -> bytes:
+        with open(self.path, "rb") as file:
+            data = os.pread(file.fileno(), size, offset)
+            if len(data) < size or os.fstat(file.fileno()).st_ino != self.inode:
+                raise MovedError
+        return data
+
+    def _decompressor(self) -> _Decompressor:
+        return _decompressor(self.path, self.inode, self.size, self.mtime_ns)
+
+
+class _Decompressor:
+    """Reads pieces of a compressed file, which can only be decompressed from its start.
+
+    It keeps the text's head and the last batch, and the state of the decompression. Reading a file
+    batch by batch in one process therefore takes linear time. The file is open only during a read,
+    so that a worker doesn't keep a deleted log on the disk.
+    """
+
+    def __init__(self, path: str, inode: int) -> None:
+        self._stored = _Reopened(path, inode)
+        self._module = importlib.import_module(DECOMPRESSORS["." + path.rpartition(".")[2]])
+        self._measured: tuple[int, str] | None = None
+        self._head = b""
+        self._rewind()
+
+    def measure(self) -> tuple[int, str]:
+        """Return the length of the text and "", or 0 and the reason why it can't be read."""
+        if self._measured is None:
+            self._advance(1 << 62)
+            self._measured = (0, self._damage) if self._damage else (self._end, "")
+        return self._measured
+
+    def read(self, offset: int, size: int) -> bytes:
+        """Return a piece of the text. It is cut short at the end of the text, or by damage."""
+        if offset + size <= len(self._head):
+            return self._head[offset : offset + size]
+        if offset < self._end - len(self._recent):
+            self._rewind()
+        self._advance(offset + size, size)
+        start = offset - (self._end - len(self._recent))
+        return bytes(self._recent[start : start + size])
+
+    def _rewind(self) -> None:
+        self._stored.offset = 0
+        self._stream = self._module.open(self._stored)
+        self._recent, self._end, self._damage = bytearray(), 0, ""
+
+    def _advance(self, end: int, keep: int = 0) -> None:
+        while self._end < end and not self._damage:
+            try:
+                block = self._stream.read(BLOCK_BYTES)
+            except (MovedError, FileNotFoundError, PermissionError):
+                self._rewind()
+                raise
+            except Exception as error:  # Each module has its own errors for damaged data.
+                self._damage = str(error)
+                return
+            if not block:
+                return
+            self._head = self._head or block[:FINGERPRINT_BYTES]
+            self._recent += block
+            self._end += len(block)
+            del self._recent[: -max(keep, BATCH_BYTES) - 2 * BLOCK_BYTES]
+
+
+class _Reopened:
+    """A binary file that is opened anew for each read."""
+
+    def __init__(self, path: str, inode: int) -> None:
+        self._path, self._inode, self.offset = path, inode, 0
+
+    def read(self, size: int) -> bytes:
+        with open(self._path, "rb") as file:
+            if os.fstat(file.fileno()).st_ino != self._inode:
+                raise MovedError
+            data = os.pread(file.fileno(), size, self.offset)
+        self.offset += len(data)
+        return data
+
+
+@functools.lru_cache(maxsize=4)
+def _decompressor(path: str, inode: int, size: int, mtime_ns: int) -> _Decompressor:
+    """Return the decompressor of one version of a file. Each takes up to about 7 MiB."""
+    return _Decompressor(path, inode)
+
+
+def is_single(source: str) -> bool:
+    """Return whether `source` names one file, as opposed to a folder or a pattern."""
+    return os.path.isfile(source) or not (os.path.isdir(source) or glob.has_magic(source))
+
+
+def folder_of(source: str) -> str:
+    """Return the folder that contains the source's files, without any wildcards."""
+    folder = source if os.path.isdir(source) else os.path.dirname(source)
+    while glob.has_magic(folder) and not os.path.isdir(folder):
+        folder = os.path.dirname(folder)
+    return folder or "."
+
+
+def plain_name(path: str) -> str:
+    """Return the name that a file had before it was compressed."""
+    stem, dot, extension = path.rpartition(".")
+    return stem if dot + extension in DECOMPRESSORS else path
+
+
+@functools.lru_cache(maxsize=NAMES_CACHED_MAX)
+def originals(path: str, follow: bool) -> tuple[str, ...]:
+    """Return the paths from which a rotation could have made `path`.
+
+    For `old/app.log.1.gz`, these are `old/app.log` and `app.log` (logrotate's `olddir`). The number
+    may also precede the extension, as in `app.1.log`. That is also how the parts of a data set are
+    named, so it counts only for a stream that follows its files.
+    """
+    folder, name = os.path.split(plain_name(path))
+    stem, extension = os.path.splitext(name)
+    names = _unrotated(name) + [each + extension for each in _unrotated(stem) if follow]
+    folders = dict.fromkeys((folder, os.path.dirname(folder)))
+    return tuple(os.path.join(each, name) for each in folders for name in names)
+
+
+def _unrotated(name: str) -> list[str]:
+    starts = (found.start() for found in re.finditer(r"[.-]\d", name))
+    return [name[:start] for start in starts if start and ROTATED.fullmatch(name, start)]
+
+
+def listing(source: str, follow: bool, known: dict[int, str]) -> list[File]:
+    """Return the files that may hold lines of `source`.
+
+    These are the files that the source names, their rotated versions, and the files in the same
+    folders that may continue one of the `known` paths, which are given by inode. A file with
+    several names is listed once.
+    """
+    pattern = source
+    if is_single(source):
+        pattern = glob.escape(source)
+    elif os.path.isdir(source):
+        pattern = os.path.join(glob.escape(source), "**")
+    named = dict.fromkeys(glob.glob(pattern, recursive=True))
+    rotated = dict.fromkeys(
+        path
+        for path in glob.glob(pattern + "[.-][0-9]*", recursive=True)
+        for name in _unrotated(os.path.basename(plain_name(path)))
+        if fnmatch.fnmatchcase(name, os.path.basename(pattern))
+    )
+    paths = named | rotated
+    paths |= dict.fromkeys(_relatives(known, paths, follow))
+    found: dict[int, File] = {}
+    # A copy has a longer name than its original, and is examined first. The original may grow
+    # meanwhile, but the copy then never seems to be the longer one.
+    for path in sorted(paths, key=lambda path: (-len(path), path)):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            status = os.stat(path)
+            other = found.get(status.st_ino)
+            if stat.S_ISREG(status.st_mode) and (
+                other is None or (not other.named, other.path) > (path not in named, path)
+            ):
+                found[status.st_ino] = File(path, status, path in named, path in rotated, follow)
+    return list(found.values())
+
+
+def oldest_first(files: list[File]) -> list[File]:
+    """Return `files` in the order in which they were probably written."""
+    current = current_paths(files)
+    return sorted(
+        files,
+        key=lambda file: (file.path in current, file.mtime_ns, _age(file), file.path),
+    )
+
+
+def current_paths(files: Iterable[File]) -> set[str]:
+    """Return the paths from which any of `files` may have been rotated."""
+    return {path for file in files for path in file.originals}
+
+
+def _relatives(known: dict[int, str], listed: dict[str, None], follow: bool) -> list[str]:
+    """Return the unlisted files that have a known inode, or a name derived from a known path."""
+    paths, found = set(known.values()), []
+    for folder in dict.fromkeys(map(os.path.dirname, known.values())):
+        prefix = os.path.join(folder, "")
+        with contextlib.suppress(OSError), os.scandir(folder or ".") as entries:
+            for entry in entries:
+                path = prefix + entry.name
+                if path not in listed and (
+                    entry.inode() in known
+                    or not paths.isdisjoint([plain_name(path), *originals(path, follow)])
+                ):
+                    found.append(path)
+    return found
+
+
+def _age(file: File) -> int:
+    """Order files with the same modification time: numbers grow with age, and dates fall."""
+    digits = "".join(re.findall(r"\d", os.path.basename(plain_name(file.path))))
+    return int(digits or 0) * (1 if len(digits) >= len("20260101") else -1)
+
+
+def confirm(files: list[File], source: str, follow: bool, known: dict[int, str]) -> None:
+    """Raise MovedError unless `files` have at most grown since they were listed.
+
+    New files are ignored, unless a rotation may have made them.
+    """
+    if not all(file.is_as_read() for file in files):
+        raise MovedError
+    again = {file.path: file for file in listing(source, follow, known)}
+    for file in files:
+        now = again.pop(file.path, None)
+        if now is None or now.inode != file.inode or now.size < file.size:
+            raise MovedError
+    paths = {file.path for file in files} | set(known.values())
+    if any(file.inode in known or not paths.isdisjoint(file.originals) for file in again.values()):
+        raise MovedError
