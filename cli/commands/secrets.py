@@ -1,4 +1,4 @@
-"""Implements `grid secret`, which stores database passwords on this machine for SQL queries.
+"""Implements `grid secret`, which stores passwords and keys on this machine for SQL queries.
 
 Each secret is a file that only the user can read, in the data folder of the grid's daemon. A
 password is never printed. It is never accepted as a command-line argument either, because other
@@ -38,7 +38,10 @@ def secret(
     drop: Annotated[bool, typer.Option("--drop", help="Delete the secret.")] = False,
     debug: Debug = False,
 ) -> None:
-    """Store a database password on this machine, for postgresql://…?secret=NAME."""
+    """Store a password on this machine, for a table's URL that ends in ?secret=NAME.
+
+    For s3://, the password is KEY_ID:SECRET_KEY. For https://, it is the whole signed URL.
+    """
     known = secrets.names(Home.open().path)
     if drop:
         if name is None or name not in known:
@@ -66,7 +69,7 @@ def secret(
         _change(name, value)
         console.say(
             f"The secret {name} is stored on this machine. "
-            f"Use it as postgresql://USER@HOST/DATABASE/TABLE?secret={name}"
+            f"To use it, end a table's URL with ?secret={name}"
         )
 
 

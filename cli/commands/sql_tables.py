@@ -21,7 +21,7 @@ from cli.display.console import console
 from cli.errors import FAILED, UsageError
 from grid.api.remote_files import fs
 from grid.data.sql import REQUIREMENTS, errors, text
-from grid.data.sql.sources import libpq, places, views
+from grid.data.sql.sources import libpq, places, urls, views
 from grid.data.sql.sources.places import Place
 from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
@@ -42,26 +42,28 @@ class Tables:
         self, query: str, given: list[str], stack: contextlib.ExitStack, lasting: bool = False
     ) -> None:
         self._query, self._stack, self._lasting = query, stack, lasting
+        self._lent: dict[str, str] = {}
+        """The name of the temporary secret for each credential from the environment."""
         self.files: list[str] = []
         """The absolute paths and patterns of the local files to send with the job."""
         try:
             self.places = {
                 name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
             }
-            kinds = {place.kind for each in self.places.values() for place in each} | views.kinds(
-                query, self.places
+            kinds = views.kinds(query, self.places).union(
+                *(place.kinds for each in self.places.values() for place in each)
             )
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
         here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
-        self.options = {"network": "postgresql" in kinds, "here": here}
+        self.options = {"network": bool(kinds & {"postgresql", "s3", "web"}), "here": here}
         """The job's options. The option `here` makes the job's script run on this machine. It is
         set for a PostgreSQL table, because other machines may lack access to the database or its
         password.
         """
         self.requirements = [*REQUIREMENTS, *places.requirements(kinds)]
         for name, each in self.places.items():
-            if len(each) > 1 and any(place.kind != "files" for place in each):
+            if len(each) > 1 and any(place.kind not in ("files", "s3", "web") for place in each):
                 raise UsageError(
                     f"--table {name} is given twice, but only files can be combined in one table",
                     "use two names and UNION ALL",
@@ -76,6 +78,11 @@ class Tables:
         place = places.parse(os.path.expanduser(given))
         if place.kind == "postgresql":
             return self._postgres(place)
+        if place.is_remote:
+            here = {urls.MACHINE: secrets.machine()} if place.is_local else {}
+            is_signed = place.kind == "s3" and "anonymous" not in place.options
+            place = replace(place, options=here | place.options)
+            return self._with_secret(place, secrets.aws_keys() if is_signed else "")
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
@@ -86,11 +93,21 @@ class Tables:
 
     def _postgres(self, place: Place) -> Place:
         options = {"machine": secrets.machine(), **libpq.completed(place).options}
+        return self._with_secret(replace(place, options=options), libpq.password(place))
+
+    def _with_secret(self, place: Place, in_shell: str | None) -> Place:
+        """Return `place` with the name of a secret that this machine has, or else without one.
+
+        `in_shell` is the credential that the user's environment has for a place that names none.
+        """
+        options = dict(place.options)
         name = options.get("secret")
         if name not in secrets.names(home_folder()):
-            value = os.environ.get(name) if name else libpq.password(place)
+            value = os.environ.get(name) if name else in_shell
             if value and not self._lasting:
-                options["secret"] = self._stack.enter_context(temporary_secret(value))
+                if value not in self._lent:
+                    self._lent[value] = self._stack.enter_context(temporary_secret(value))
+                options["secret"] = self._lent[value]
             elif name:
                 raise UsageError(f"this machine has no secret {name}", f"type: grid secret {name}")
         return replace(place, options=options)

@@ -648,6 +648,10 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
         from grid.data.sql.sources import libpq
 
         submission.env.update(libpq.for_submission())
+    if "obstore" in (submission.lock or ""):
+        from grid.data.sql.sources import urls
+
+        submission.env.update(urls.for_submission())
     job.notes.extend(submission.notes)
     import msgspec
 

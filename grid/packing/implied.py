@@ -18,14 +18,21 @@ from grid.ipc.errors import PackError
 
 _ALIAS = re.compile(r"\bgrid\s+as\s+(\w+)")
 _IMPORTS_SQL = re.compile(r"\bfrom\s+grid\s+import\s+(\([^)]*|[^\n]*)\bsql\b")
-_SCHEMES = {"postgres": "postgresql", "postgresql": "postgresql", "sqlite": "sqlite"}
+_SCHEMES = {
+    "postgres": "postgresql",
+    "postgresql": "postgresql",
+    "sqlite": "sqlite",
+    "s3": "s3",
+    "s3a": "s3",
+}
+_TABLE_URL = re.compile(r"\.(parquet|[ct]sv|xlsx|metadata\.json)(\.\w+)?(\?|$)")
 _CONVERTS = re.compile(r"\.to_(pandas|polars)\(")
 
 
 def requirements(modules: Iterable[Path]) -> list[str]:
     """Return the packages that these source files need for `grid.sql` and its results.
 
-    Raises PackError if the URL of a PostgreSQL table contains a password.
+    Raises PackError if the URL of a table contains a password or another credential.
     """
     sources = {
         path: path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
@@ -46,7 +53,7 @@ def _readers(sources: dict[Path, str]) -> list[str]:
     """
     from grid.data.sql import text
     from grid.data.sql.errors import SqlError
-    from grid.data.sql.sources import places, views
+    from grid.data.sql.sources import places, urls, views
     from grid.ipc.control_client import ControlError
 
     kinds: set[str] = set()
@@ -54,7 +61,10 @@ def _readers(sources: dict[Path, str]) -> list[str]:
         for string in _strings(code):
             is_query = bool(re.match(r"(?is)\W*(select|with|from|describe)\s|\s*--", string))
             for place in text.paths(string) if is_query else [string]:
-                if re.match(r"postgres(ql)?://.*/.+/.", place):
+                # A script may use web URLs for other purposes than tables.
+                if urls.kind_of(place) == "web" and not (is_query or _TABLE_URL.search(place)):
+                    continue
+                if urls.kind_of(place) or re.match(r"postgres(ql)?://.*/.+/.", place):
                     try:
                         places.refuse_password(place)
                     except SqlError as error:
@@ -67,7 +77,7 @@ def _readers(sources: dict[Path, str]) -> list[str]:
                     # Most strings don't name a table, so errors are ignored. If the string does
                     # name one, the query reports the error when it runs.
                     with contextlib.suppress(SqlError, OSError, ValueError, ControlError):
-                        kinds.add(places.parse(each.partition("?")[0]).kind)
+                        kinds |= places.parse(each.partition("?")[0]).kinds
             with contextlib.suppress(SqlError, OSError, ControlError):
                 kinds |= views.kinds(string, ()) if is_query else set()
     return places.requirements(kinds)

@@ -86,7 +86,7 @@ def plan_query(
     """
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
-        paths = [local.parquet(file, folder) for table in tables.values() for file in table.files]
+        paths = local.footers([file for table in tables.values() for file in table.files], folder)
         size, huge = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)

@@ -36,12 +36,14 @@ from grid.data.sql import (
     runtime_filters,
     tasks,
 )
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
+from grid.data.sql.sources.remote.objects import tags_of
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
 from grid.data.sql.text import tokens
@@ -70,9 +72,9 @@ def sql(text: str, /, **tables: Any) -> Result:
     Each keyword argument in `tables` defines one table. Its value can be:
 
     - the path of a file or folder, a glob pattern, a `grid.File`, or a list of these. The files can
-      be Parquet, CSV, TSV, JSON or Arrow, on this machine or in the grid's shared file system
-      (`grid://`);
-    - the path of a Delta or Iceberg table;
+      be Parquet, CSV, TSV, JSON or Arrow, on this machine, in the grid's shared file system
+      (`grid://`), or at `s3://` or `https://` URLs;
+    - the path or URL of a Delta or Iceberg table;
     - a database table, written as `FILE.db/TABLE` for SQLite or
       `postgresql://USER@HOST/DATABASE/TABLE` for PostgreSQL;
     - a pandas or polars data frame, an Arrow table, a dict of columns, or a list of dicts;
@@ -183,10 +185,14 @@ def _partitions() -> int:
     return int(value)
 
 
+def _files(tables: Mapping[str, Table]) -> list[grid.File]:
+    return [file for table in tables.values() for file in table.files]
+
+
 def _plan(
     text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False
 ) -> Plan:
-    (plan,) = grid.options(pure=False).map(
+    (plan,) = grid.options(pure=False, tags=tags_of(_files(tables))).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
     return plan
@@ -199,7 +205,7 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
                 return _run_whole(text, tables, frugal, grid.slots())
         plan = _plan(text, tables, frugal)
         if plan.stages:
-            files = [file for table in tables.values() for file in table.files]
+            files = _files(tables)
             try:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
@@ -218,9 +224,12 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
     """Return whether to run the query in the threads of one task, instead of in stages.
 
     Threads exchange rows without files, so they are faster if the tables are small and the script
-    uses only this machine.
+    uses only this machine. Stages download less of a table outside the grid, because they skip the
+    files that the query's filters exclude.
     """
-    size = sum(file.size for table in tables.values() for file in table.files)
+    if any(map(local.is_external, _files(tables))):
+        return False
+    size = sum(file.size for file in _files(tables))
     # If the script is not connected to a grid, `current` starts a private one on this machine.
     # `is_embedded` detects that private grid only after it has started.
     current()
@@ -229,7 +238,7 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
     """Run the entire query in one task that uses `cores` cores."""
-    results = grid.options(cpus=cores).map(
+    results = grid.options(cpus=cores, tags=tags_of(_files(tables))).map(
         progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
     )
     (result,) = progress.counted(results, "the whole query", 1)
@@ -271,7 +280,12 @@ def _run_stages(
                     root=runtime_filters.pruned(stages[number].root.with_files(groups)),
                 )
                 plans = stage.tasks(coalesce=not _partitions())
-                running[number] = grid.map(tasks.StageTask(stage.name, text, frugal), plans)
+                splits = (
+                    split for node in stage.root.walk() for each in node.groups for split in each
+                )
+                running[number] = grid.options(tags=tags_of(split.source for split in splits)).map(
+                    tasks.StageTask(stage.name, text, frugal), plans
+                )
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
             number = next(iter(running))
             outputs[number] = _output(

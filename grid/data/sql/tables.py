@@ -64,7 +64,7 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
             "a data frame or a query's result"
         )
     found = [each for place in places for each in listing.find(place)]
-    return _of_files(name, found, query, reader or Reader())
+    return of_files(name, found, query, reader or Reader())
 
 
 def shared(file: grid.File) -> grid.File:
@@ -88,7 +88,8 @@ def _copy(job: str, path: str, version: tuple[int, ...]) -> grid.File:
     return grid.store(path)
 
 
-def _of_files(name: str, found: list[listing.Found], query: str, reader: Reader) -> Table:
+def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) -> Table:
+    """Return the table that consists of the files in `found`. The rest is as for `resolve`."""
     options = dict(reader.options)
     flags = {key: _flag(key, options.pop(key)) for key in FLAGS if key in options}
     found = [each for each in found if each.file.size]

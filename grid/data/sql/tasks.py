@@ -11,6 +11,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from grid.api.errors import GridError
 from grid.data.sql import errors, plan, shuffle
@@ -76,13 +77,14 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     which refers to each file by its local path.
     """
     numbers = itertools.count()
+    wanted: dict[Path, tuple[Any, ...]] = {}
 
     def placed(scan: Node, split: Split) -> Split:
         path = folder / f"in{next(numbers)}"
         if isinstance(split.source, bytes):
             path.write_bytes(split.source)
         elif scan.kind == Kind.PARQUET_SCAN:
-            path.symlink_to(local.parquet(split.source, folder, split.span, scan.text))
+            wanted[path] = split.source, folder, split.span, scan.text
         else:
             path.symlink_to(os.path.abspath(split.source))
         return split._replace(source=str(path).lstrip("/"))
@@ -90,6 +92,8 @@ def _with_paths(root: Node, folder: Path) -> bytes:
     here = root.with_files(
         lambda scan: tuple(tuple(placed(scan, split) for split in group) for group in scan.groups)
     )
+    for path, copy in zip(wanted, local.call_each(local.parquet, [*wanted.values()]), strict=True):
+        path.symlink_to(copy)
     return plan.encode(here, lambda split: str(split.source))
 
 
@@ -114,10 +118,18 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         )
         import pyarrow as pa
 
-        paths = [os.path.abspath(file) for table in tables.values() for file in table.files]
+        files = [file for table in tables.values() for file in table.files]
+        # A file outside the grid is first copied without its columns. The plan says which it needs.
+        external = [file for file in dict.fromkeys(files) if local.is_external(file)]
+        sparse = dict(zip(external, local.footers(external, folder), strict=True))
+        paths = [sparse.get(file) or os.path.abspath(file) for file in files]
         huge = catalog.register(context, tables, paths, folder, query).huge
         frame = session.frame_of(context, query, tables, huge)
         physical = frame.execution_plan()
+        scans = physical.display_indent() if sparse else ""
+        calls = [(file, folder, (0, file.size), scans) for file in sparse]
+        for path, copy in zip(sparse.values(), local.call_each(local.parquet, calls), strict=True):
+            os.replace(copy, path)
         schema = pa.schema((each.name, plain(each.type)) for each in frame.schema())
         if physical.partition_count > 1 and re.search(
             "Join|Repartition", physical.display_indent()

@@ -12,17 +12,26 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import grid
-from grid.api.remote_files.extents import is_at_hand
+from grid.api.remote_files.extents import External, is_at_hand
 from grid.data.sql.engine.resources import prepare_worker
 from grid.data.sql.errors import SqlError
 
+T = TypeVar("T")
+
 WHOLE_BYTES_MAX = 4 << 20
 """The size up to which a file is downloaded whole. It then stays available for later queries."""
+EXTERNAL_WHOLE_BYTES_MAX = 256 << 10
+"""The same for a file outside the grid, which is not kept. One request for this much takes less
+time than several for parts of it.
+"""
+DOWNLOADS_MAX = 8
+"""The number of files outside the grid that one task downloads at once, to hide the latency."""
 GAP_BYTES_MAX = 64 << 10
 """Two needed ranges are downloaded together if the gap between them is at most this size.
 Downloading such a gap is cheaper than a second request.
@@ -40,6 +49,34 @@ def scratch() -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
+def is_external(file: grid.File) -> bool:
+    """Return whether `file` is outside the grid, in S3 or on a web server."""
+    return any(isinstance(extent.source, External) for extent in file.extents)
+
+
+def call_each(download: Callable[..., T], calls: Sequence[tuple[Any, ...]]) -> list[T]:
+    """Return `download(file, ...)` for each tuple of arguments in `calls`.
+
+    The calls for files outside the grid run in threads.
+    """
+    threads = ThreadPoolExecutor(DOWNLOADS_MAX)
+    try:
+        futures = [
+            threads.submit(download, *each) if is_external(each[0]) else None for each in calls
+        ]
+        return [
+            future.result() if future else download(*each)
+            for each, future in zip(calls, futures, strict=True)
+        ]
+    finally:
+        threads.shutdown(cancel_futures=True)
+
+
+def footers(files: Sequence[grid.File], folder: Path) -> list[str]:
+    """Return the paths of local Parquet files that have at least the footers of `files`."""
+    return call_each(parquet, [(file, folder) for file in files])
+
+
 def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan: str = "") -> str:
     """Return the local path of `file`, or of a sparse copy in `folder` that has the needed parts.
 
@@ -48,7 +85,8 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
     of the scan. With the default arguments, only the footer is needed. Raises SqlError if the
     footer of a remote file is invalid.
     """
-    if file.size <= WHOLE_BYTES_MAX or all(map(is_at_hand, file.extents)):
+    whole_bytes_max = EXTERNAL_WHOLE_BYTES_MAX if is_external(file) else WHOLE_BYTES_MAX
+    if file.size <= whole_bytes_max or all(map(is_at_hand, file.extents)):
         return os.path.abspath(file)
     import pyarrow as pa
     import pyarrow.parquet as pq

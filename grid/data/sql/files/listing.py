@@ -66,7 +66,7 @@ def find(place: str | os.PathLike[str]) -> list[Found]:
         except FileNotFoundError as error:
             missing = error
         else:
-            return _data(typed, pattern, files)
+            return data_among(typed, pattern, files)
     raise missing
 
 
@@ -87,7 +87,7 @@ def _last_partitions(folders: Sequence[str]) -> tuple[str, ...]:
     return tuple(folders[start:])
 
 
-def _data(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
+def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     """Describe the `files` that `pattern` matched, and leave out those that are not data."""
     # With its escaped characters masked, the pattern splits at its first real wildcard.
     root, rest = patterns.split(re.sub(r"\[[*?[]\]", "_", pattern))

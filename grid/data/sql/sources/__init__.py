@@ -11,6 +11,8 @@ task's result is recorded, and the restarted script gets that recorded result.
   `pushdown.py` writes the SELECT that fetches only what the query needs.
   `postgres_types.py` maps PostgreSQL's types, and `libpq.py` finds the user's connection settings.
 - `delta.py` and `iceberg.py` read lake tables, with shared helpers in `lakes.py`.
+- `remote/` reads tables in S3 and on web servers, whose URLs `urls.py` takes apart.
+- `access.py` reads a table's secret, on a machine that has it.
 - `views.py` stores and looks up views.
 
 The command line imports `places.py`, `libpq.py` and `views.py`, so these must work without

@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
+from grid.data.sql.engine import local
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
@@ -66,10 +67,18 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
     with reading(place) as folder:
         import pyarrow as pa
 
-        for path, file in files.items():
-            if path.startswith("_delta_log/") or file.name.startswith("deletion_vector_"):
-                (folder / path).parent.mkdir(parents=True, exist_ok=True)
-                (folder / path).write_bytes(file.read_bytes())
+        def copy(file: grid.File, path: str) -> None:
+            (folder / path).parent.mkdir(parents=True, exist_ok=True)
+            (folder / path).write_bytes(file.read_bytes())
+
+        local.call_each(
+            copy,
+            [
+                (file, path)
+                for path, file in files.items()
+                if path.startswith("_delta_log/") or file.name.startswith("deletion_vector_")
+            ],
+        )
         log = _open(place, str(folder))
         fields = pa.schema(log.schema().to_arrow())
         schema, names = pa.schema((each.name, each.type) for each in fields), _names(log, fields)

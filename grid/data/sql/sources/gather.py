@@ -14,9 +14,8 @@ that only the necessary data is fetched:
 from __future__ import annotations
 
 import glob
-import importlib.util
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -27,9 +26,21 @@ from grid.api.remote_files import fs
 from grid.api.session.current import current
 from grid.data.sql import errors, text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources import databases, delta, iceberg, libpq, places, pushdown, views
+from grid.data.sql.sources import (
+    access,
+    databases,
+    delta,
+    iceberg,
+    libpq,
+    places,
+    pushdown,
+    urls,
+    views,
+)
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres import Postgres
+from grid.data.sql.sources.remote import objects
+from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Table
 from grid.data.sql.tables import resolve, shared
@@ -87,7 +98,8 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             add(scope[table], table, source[0] if len(source) == 1 else source, view.query)
         tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
     if asked:
-        statements = _call(pushdown.plan_reads, query, tables, asked)
+        tags = objects.tags_of(file for table in tables.values() for file in table.files)
+        statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)
         reads = {
             key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(
                 databases.read_table, asked[key].database, each
@@ -130,19 +142,15 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
 
     `is_own` is true for a table of the user's query, and false for a table of a view.
     """
+    texts = source if isinstance(source, list | tuple) else [source]
+    if any(isinstance(each, str) and urls.kind_of(each) for each in texts):
+        return _open_remote(name, texts, query, is_own)
     if isinstance(source, grid.File) or not isinstance(source, str | os.PathLike):
         return resolve(name, source, query)
     place = places.parse(os.path.expanduser(source), lambda pattern: bool(_matching(pattern)[1]))
     if place.kind == "files":
         return resolve(name, source, query)
-    module, requirement = places.PACKAGES[place.kind]
-    if importlib.util.find_spec(module) is None:
-        setup = current().setup
-        how = "submit with --with" if setup.code else "pip install"
-        # Other machines get only the packages that were installed when `grid.connect` was called.
-        if is_session(setup):
-            how = "connect again after pip install"
-        raise SqlError(f"reading {name} needs a package. Try: {how} '{requirement}'")
+    access.check_package(place.kind, name)
     if place.kind == "postgresql":
         # Without a grid, tasks have this process's variables. `grid sql` sets the option `machine`,
         # and has completed the URL already.
@@ -166,6 +174,21 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
     return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(
         place, _lake_files(place)
     )
+
+
+def _open_remote(name: str, texts: Sequence[Any], query: str, is_own: bool) -> Table:
+    """Return the table that consists of the S3 or web URLs in `texts`."""
+    if not all(isinstance(each, str) and urls.kind_of(each) for each in texts):
+        raise SqlError(f"{name} has both URLs and other files. Use two names and UNION ALL")
+    given = list(map(places.parse, texts))
+    for place in given:
+        access.check_network(place.path)
+        if place.kind == "s3":
+            access.check_package(place.kind, name)
+        # As for a database, a misspelt name must not make the query wait forever.
+        if "secret" in place.options and is_own and not current().setup.is_remote:
+            access.secret(place.options["secret"], place.path)
+    return _call(open_table, name, given, query, None, tags=objects.tags(*given))
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:

@@ -22,11 +22,12 @@ Files = Mapping[str, grid.File]
 
 def file_of(files: Files, path: str) -> grid.File:
     """Return the file that the table's metadata lists as `path`. Raises FileNotFoundError."""
-    if path not in files:
+    try:
+        return files[path]
+    except KeyError:
         raise FileNotFoundError(
             f"the table's file {path} was removed, or is outside the table's folder"
-        )
-    return files[path]
+        ) from None
 
 
 @contextlib.contextmanager

@@ -1,6 +1,7 @@
 """Parses the path or URL that a user gives for a SQL table, which we call the table's place.
 
 A place can name plain files, a table of PostgreSQL or SQLite, or a lake table (Delta or Iceberg).
+Only a server can tell which of these an S3 or web URL names, so such URLs are kinds of their own.
 The command line and `grid.sql` both use this module, to decide how to read a table and which
 packages are needed to read it.
 
@@ -18,7 +19,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from grid.api.remote_files import fs
+from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
+from grid.data.sql.sources import urls
 from grid.ipc import secrets
 
 PACKAGES = {
@@ -26,6 +29,7 @@ PACKAGES = {
     "sqlite": ("adbc_driver_sqlite", "adbc-driver-sqlite>=1.13,<2"),
     "delta": ("deltalake", "deltalake>=1.7,<2"),
     "iceberg": ("pyiceberg", "pyiceberg>=0.12,<1"),
+    "s3": ("obstore", "obstore>=0.12.1,<0.13"),
 }
 """The module that reads each kind of place, and the requirement that installs that module."""
 _SQLITE = re.compile(r"(.*\.(?:sqlite3?|db3?))(?:/([^/]+))?", re.IGNORECASE)
@@ -39,7 +43,7 @@ class Place:
     """The parsed location of a table."""
 
     kind: str
-    """The kind of table, which is "files" or a key of `PACKAGES`."""
+    """The kind of table, which is "files", "web" or a key of `PACKAGES`."""
     path: str
     """The file, folder or pattern, or the URL of the database."""
     table: str = ""
@@ -52,6 +56,10 @@ class Place:
             options = urllib.parse.urlencode(self.options, quote_via=urllib.parse.quote)
             table = urllib.parse.quote(self.table, safe="")
             return f"{self.path}/{table}{'?' * bool(options)}{options}"
+        if self.is_remote:
+            options = urllib.parse.urlencode(self.options, safe=":/", quote_via=urllib.parse.quote)
+            mark = "&" if self.kind == "web" and "?" in self.path else "?"
+            return f"{self.path}{mark * bool(options)}{options}"
         if self.kind == "sqlite":
             return f"sqlite://{self.path}/{self.table}"
         return "/".join(filter(None, (self.path, self.table))) + "".join(
@@ -59,14 +67,34 @@ class Place:
         )
 
     @property
+    def is_remote(self) -> bool:
+        """True for an S3 or web URL."""
+        return self.kind in ("s3", "web")
+
+    @property
+    def kinds(self) -> set[str]:
+        """The place's own kind, and the kinds of lake table that its URL may turn out to name."""
+        path, _, query = self.path.partition("?")
+        if self.is_remote and path.endswith(".metadata.json"):
+            return {self.kind, "iceberg"}
+        may_be_folder = (
+            self.is_remote
+            and "*" not in path
+            and not formats.of_path(path, "")
+            and urls.options_of(query.split("&")).keys() <= {*urls.TRAVEL}
+        )
+        return {self.kind, "delta", "iceberg"} if may_be_folder else {self.kind}
+
+    @property
     def is_local(self) -> bool:
-        """True if the database's host is a local address such as `localhost`. Such a URL refers to
-        a different database on each machine.
+        """True if the server's host is a local address such as `localhost`. Such a URL refers to a
+        different server on each machine.
         """
+        url = self.options["endpoint"] if self.kind == "s3" else self.path
         host = (
             self.options.get("hostaddr")
             or self.options.get("host")
-            or urllib.parse.urlsplit(self.path).hostname
+            or urllib.parse.urlsplit(url).hostname
             or "/"
         )
         try:
@@ -102,8 +130,10 @@ def requirements(kinds: set[str]) -> list[str]:
 
 
 def refuse_password(text: str) -> None:
-    """Raise SqlError if `text` contains a URL with a password."""
-    if _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
+    """Raise SqlError if `text` contains a URL with a password or another credential."""
+    if found := re.fullmatch(r"(?is)(?:[^=/]*=)?((s3a?|https?)://.*)", text):
+        urls.refuse_credential(found[1])
+    elif _PASSWORD.search(text.replace(" ", "_").replace("'", "_")):
         how = (
             "Type: grid secret NAME, "
             "then write postgresql://USER@HOST/DATABASE/TABLE?secret=NAME (or set PGPASSWORD)"
@@ -130,6 +160,9 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     refuse_password(text)
     if text.startswith(("postgresql://", "postgres://")):
         return _postgres(text)
+    if kind := urls.kind_of(text):
+        address, options = urls.split(text)
+        return Place(kind, address, "", options)
 
     def has(path: str, pattern: str = "") -> bool:
         return bool(path) and matches(glob.escape(path) + pattern)
@@ -149,7 +182,7 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     if (scheme := re.match(r"([\w+]+)://", text)) and scheme[1] != "grid":
         raise SqlError(
             f"tables at {scheme[0]} can't be read. Give a path, or a URL with grid://, "
-            "postgresql:// or sqlite://"
+            "s3://, https://, postgresql:// or sqlite://"
         )
     if (found := _SQLITE.fullmatch(text)) and is_file(found[1]):
         return Place("sqlite", found[1], found[2] or "")
@@ -157,10 +190,10 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     path, options = (travel[1], {travel[2]: travel[3]}) if travel else (text, {})
     path = path.rstrip("/")
     if found := re.fullmatch(r"(.*)/(metadata/[^/*]*\.metadata\.json)", path):
-        return _lake(Place("iceberg", found[1], found[2], options))
+        return checked_lake(Place("iceberg", found[1], found[2], options))
     for kind, marker in (("delta", "/_delta_log/*"), ("iceberg", "/metadata/*.metadata.json")):
         if "*" not in path and has(path, marker):
-            return _lake(Place(kind, path, "", options))
+            return checked_lake(Place(kind, path, "", options))
     if travel:
         raise SqlError(
             f"{path} is not the folder of a Delta or Iceberg table, so it has no {travel[2]}"
@@ -168,7 +201,7 @@ def parse(text: str, matches: Callable[[str], bool] = matches_here) -> Place:
     return Place("files", text)
 
 
-def _lake(place: Place) -> Place:
+def checked_lake(place: Place) -> Place:
     """Return `place` after checking that its version or time is well-formed."""
     try:
         _ = place.number, place.as_of_ms

@@ -19,13 +19,12 @@ from typing import Any
 from grid.api.folders.sandbox_messages import how_to_share
 from grid.api.session.current import current
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources import libpq, postgres_types
+from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Layout, Statement, warn
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres_types import Declared, Measured
 from grid.data.sql.text import quoted
 from grid.ipc import secrets
-from grid.ipc.control_client import home_folder
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
 """The default connection parameters. The timeouts make a query fail instead of hang if the server
@@ -79,11 +78,7 @@ class Postgres:
         # Without a secret, the password may come from the file ~/.pgpass. Both that file and
         # `localhost` have their intended meaning only on the user's own machine.
         if self.place.is_local or not tags:
-            tags.append(
-                f"machine:{options['machine']}"
-                if "machine" in options
-                else f"peer:{current().setup.origin[:16]}"
-            )
+            tags.append(access.machine_tag(options.get("machine")))
         return tuple(tags)
 
     def password(self) -> dict[str, str]:
@@ -91,27 +86,8 @@ class Postgres:
 
         Raises SqlError if this process can't read the secret.
         """
-        name, home = self.place.options.get("secret"), current().setup.home
-        if name is None:
-            return {}
-        try:
-            return {"password": (secrets.folder(home_folder(home)) / name).read_text("utf-8")}
-        except FileNotFoundError:
-            # Without a grid, an environment variable can supply the secret. On a grid, the task is
-            # sent to a machine that has the secret instead.
-            if not home and name in os.environ:
-                return {"password": os.environ[name]}
-            setup = current().setup
-            if setup.sandbox and not setup.sandbox.network:
-                raise SqlError(
-                    f"reading {self} needs grid submit --network, or grid.connect(network=True)"
-                ) from None
-            if setup.sandbox and not secrets.folder(home).exists():
-                how = f"On that machine, type: grid trust {setup.origin[:16]}"
-                raise SqlError(
-                    f"{setup.name} shows its secret {name} only to machines that it trusts. {how}"
-                ) from None
-            raise SqlError(f"this machine has no secret {name}. Type: grid secret {name}") from None
+        name = self.place.options.get("secret")
+        return {} if name is None else {"password": access.secret(name, str(self))}
 
     def connect(self) -> Any:
         from adbc_driver_postgresql import dbapi

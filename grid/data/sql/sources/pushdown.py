@@ -56,7 +56,7 @@ def plan_reads(
         others = {
             key: table for key, table in tables.items() if key not in asked and not table.view
         }
-        paths = [local.parquet(file, folder) for table in others.values() for file in table.files]
+        paths = local.footers([file for table in others.values() for file in table.files], folder)
         catalog.register(context, others, paths, folder)
         session.register_views(context, tables)
         plan = session.frame_of(context, query, tables).optimized_logical_plan()

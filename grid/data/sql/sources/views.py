@@ -56,9 +56,8 @@ def kinds(query: str, tables: Iterable[str]) -> set[str]:
     Raises the same exceptions as `Views.closure`.
     """
     used = Views().closure(named(query, tables)).values()
-    return {
-        places.parse(place).kind for view in used for each in view.tables.values() for place in each
-    }
+    texts = (place for view in used for each in view.tables.values() for place in each)
+    return {kind for place in texts for kind in places.parse(place).kinds}
 
 
 def _read_signed(name: str) -> bytes:

@@ -1,0 +1,46 @@
+"""The limits on waiting and retrying, and the messages, that `s3.py` and `web.py` share."""
+
+from __future__ import annotations
+
+import re
+
+from grid.data.sql.errors import SqlError
+
+RETRIES_MAX = 5
+"""The number of times that a request is repeated after a server's error or a lost connection."""
+PAUSE_S = 0.2
+"""The pause before the first retry. Each later pause is up to twice as long as the one before."""
+SILENCE_S = 30
+"""The time after which a server that sends nothing counts as lost."""
+CHUNK_BYTES = 1 << 20
+"""The amount of a response that is held in memory."""
+_CAUSES = {
+    "certificate": (
+        "its certificate is not trusted or not valid for that host. For a private authority, "
+        "set SSL_CERT_FILE (on a grid, before grid join)"
+    ),
+    "refused": "it refused the connection",
+    "dns error|name or service|name resolution|nodename": "its host name is unknown",
+    "timed ?out": f"it didn't answer within {SILENCE_S} seconds",
+    "unreachable|no route": "this machine has no route to it",
+    "wrong.version|InvalidContentType|record.layer": "it doesn't speak TLS. Try http://",
+    "empty path segment|illegal": "a key has an empty part or a control character",
+    "invalid list response|ETag|Content-Range|non-partial": "it doesn't answer as S3 does",
+}
+
+
+def changed(url: str) -> SqlError:
+    """Return the error for an object that is no longer the one that the query listed."""
+    return SqlError(f"{url} was changed or removed while the query read it. Run the query again")
+
+
+def of_connection(said: str) -> str:
+    """Explain a failure without an HTTP status, given a library's text.
+
+    The result never quotes that text, because it may contain a signed URL.
+    """
+    said = re.sub(r"https?://\S+", "", said)
+    return next(
+        (why for pattern, why in _CAUSES.items() if re.search(pattern, said, re.IGNORECASE)),
+        f"the connection was lost, in each of {RETRIES_MAX + 1} attempts",
+    )

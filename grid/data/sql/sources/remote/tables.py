@@ -1,0 +1,206 @@
+"""Finds the files of a table at an `s3://` or `https://` URL, and tells lake tables from others.
+
+In S3, a URL names an object, a folder or a pattern, and the folder's listing shows whether it is a
+Delta or Iceberg table. A web server has no listings. A lake table there is recognised by the files
+that have fixed names, and its other files are looked up when its metadata mentions them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import json
+import re
+import urllib.parse
+
+import grid
+from grid.api.calls import tagged
+from grid.data.sql.errors import SqlError
+from grid.data.sql.files import listing
+from grid.data.sql.sources import access, delta, iceberg, urls
+from grid.data.sql.sources.places import Place, checked_lake
+from grid.data.sql.sources.remote import objects, s3, web
+from grid.data.sql.sources.remote.objects import Object
+from grid.data.sql.table import Reader, Table
+from grid.data.sql.tables import of_files
+from grid.ipc import patterns
+
+OBJECTS_MAX = 200_000
+"""The number of objects that are listed for one table. The list is an argument of several tasks."""
+_METADATA = re.compile(r"(.*)/(metadata/[^/*]*\.metadata\.json)")
+_LOG = "_delta_log/"
+
+
+class Folder(dict[str, grid.File]):
+    """The files of a table by their relative paths. A path that is not listed is looked up.
+
+    That also finds a file which a writer added while the folder was being listed.
+    """
+
+    def __init__(self, place: Place, url: str) -> None:
+        self.place, self.url = place, url
+        self.pattern = glob.escape(url)
+        """The pattern that the files match."""
+
+    def __missing__(self, path: str) -> grid.File:
+        # A table's metadata must not make us send the secret anywhere but to its own folder.
+        if not {"", ".."}.isdisjoint(path.split("/")):
+            raise KeyError(path)
+        escaped = path if self.place.kind == "s3" else urllib.parse.quote(path, safe="/=")
+        try:
+            self[path] = _file(self.place, f"{self.url}/{escaped}")
+        except (FileNotFoundError, web.Missing):
+            raise KeyError(path) from None
+        return self[path]
+
+
+def open_table(name: str, given: list[Place], query: str, reader: Reader | None) -> Table:
+    """Return the table `name`, which consists of all places in `given`. This runs as a task.
+
+    The script itself never connects, because it may run on a machine that lacks the secret. The
+    tasks that this one starts are sent to machines that have it. `query` and `reader` are as for
+    `grid.data.sql.tables.resolve`. Raises FileNotFoundError if a place has no objects, and SqlError
+    if the table can't be read.
+    """
+    found: list[listing.Found] = []
+    with tagged(objects.tags(*given)):
+        for place in given:
+            objects.check_machine(place)
+            kind, files = _list_bucket(place) if place.kind == "s3" else _probe_server(place)
+            if kind != "files" and len(given) > 1:
+                raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
+            if kind != "files":
+                access.check_package(kind, name)
+                snapshot = delta.snapshot if kind == "delta" else iceberg.snapshot
+                return snapshot(_lake(kind, place, files), files)
+            if place.kind == "web":
+                found += [listing.Found(file, files.url, ()) for file in files.values()]
+            elif travel := [key for key in urls.TRAVEL if key in place.options]:
+                raise SqlError(
+                    f"{place.path} is not the folder of a Delta or Iceberg table, "
+                    f"so it has no {travel[0]}"
+                )
+            else:
+                found += listing.data_among(place.path, files.pattern, [*files.values()])
+        return of_files(name, found, query, reader or Reader())
+
+
+def _lake(kind: str, place: Place, files: Folder) -> Place:
+    """Return the place of a lake table in the form that `delta.py` and `iceberg.py` expect."""
+    url, _, query = place.path.partition("?")
+    options = place.options | urls.options_of(query.split("&"))
+    travel = {key: options[key] for key in urls.TRAVEL if key in options}
+    return checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), travel))
+
+
+def _file(place: Place, url: str) -> grid.File:
+    found = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
+    if found is None:
+        raise FileNotFoundError(f"no object matches {url}")
+    return found if isinstance(found, grid.File) else Object(place, url, found[1]).file(found[0])
+
+
+def _list_bucket(place: Place) -> tuple[str, Folder]:
+    """Return the kind of table at an S3 URL, which is "files", "delta" or "iceberg", and its files.
+
+    The URL is tried as an object, as a folder and as a pattern, since `a[1]` could be any of them.
+    """
+    named = _METADATA.fullmatch(place.path)
+    files = Folder(place, url := named[1] if named else place.path.rstrip("/"))
+    if "*" not in url:
+        if url.count("/") > 2 and url == place.path:
+            with contextlib.suppress(FileNotFoundError):
+                # Some programs mark a folder with an empty object.
+                if (file := _file(place, url)).size or not any(s3.below(place, url)):
+                    files[file.name] = file
+                    return "files", files
+        _add_matches(files, url, "**")
+        if named or any(_METADATA.fullmatch(f"/{path}") and path.count("/") == 1 for path in files):
+            return "iceberg", files
+        if any(path.startswith(_LOG) for path in files):
+            return "delta", files
+    if not files and patterns.has_magic(url):
+        files.pattern = url
+        _add_matches(files, *patterns.split(url))
+    if not files:
+        raise FileNotFoundError(f"no object matches {url}")
+    return "files", files
+
+
+def _add_matches(files: Folder, folder: str, pattern: str) -> None:
+    """Add the objects below `folder` that match `pattern`, unless they are empty or hidden."""
+    matches = patterns.matcher(pattern)
+    for count, (url, size, version) in enumerate(s3.below(files.place, folder), 1):
+        if count > OBJECTS_MAX:
+            raise SqlError(f"{folder} has over {OBJECTS_MAX:,} objects. Name a folder within it")
+        path = url[len(folder) + 1 :]
+        if size and matches(path) and "/." not in f"/{path}":
+            files[path] = Object(files.place, url, version).file(size)
+
+
+def _probe_server(place: Place) -> tuple[str, Folder]:
+    """Return the kind of table at a web URL, and its file or else the files of its metadata."""
+    url = place.path.partition("?")[0]
+    if named := _METADATA.fullmatch(url):
+        return "iceberg", Folder(place, named[1])
+    files = Folder(place, url.rstrip("/"))
+    if "*" in files.url:
+        raise SqlError(
+            f"{files.url} is a pattern, but a web server can't list its files. Name each file "
+            "with --table NAME=URL, or use s3://"
+        )
+    try:
+        file = _file(place, place.path)
+    except web.Unavailable:
+        if "delta" not in place.kinds:
+            raise
+        if _add_delta_log(files):
+            return "delta", files
+        if hint := _optional(files, "metadata/version-hint.text"):
+            number = hint.read_text(errors="replace").strip()
+            # The hint is written after the metadata, so it may lag behind.
+            if number.isdecimal() and _add_series(files, "metadata/v{}.metadata.json", int(number)):
+                return "iceberg", files
+        raise
+    files[file.name] = file
+    return "files", files
+
+
+def _add_delta_log(files: Folder) -> bool:
+    """Add a Delta table's log to `files`, and return whether there is one."""
+    start = 0
+    if pointer := _optional(files, f"{_LOG}_last_checkpoint"):
+        try:
+            checkpoint = json.loads(pointer.read_bytes())
+            start, parts = int(checkpoint["version"]), int(checkpoint.get("parts") or 1)
+        except (ValueError, KeyError, TypeError):
+            raise SqlError(f"the Delta log of {files.url} is damaged") from None
+        for part in range(1, min(parts, OBJECTS_MAX) + 1):
+            numbers = f".{part:010}.{parts:010}" if parts > 1 else ""
+            if not _optional(files, f"{_LOG}{start:020}.checkpoint{numbers}.parquet"):
+                break
+    commit = _LOG + "{:020}.json"
+    # Only an older version needs the commits before the checkpoint, which may have expired.
+    if re.search(r"[?&](version|as_of)=", files.place.path) and _optional(files, commit.format(0)):
+        start = 0
+    return _add_series(files, commit, start)
+
+
+def _add_series(files: Folder, template: str, start: int) -> bool:
+    """Add the files with the numbers from `start` on, and return whether there are any.
+
+    Only the status 404 ends the series. After any other, we might silently read an old version.
+    """
+    if not _optional(files, template.format(start)):
+        return False
+    with contextlib.suppress(KeyError):
+        for number in range(start, start + OBJECTS_MAX):
+            files[template.format(number)]
+        raise SqlError(f"{files.url} has over {OBJECTS_MAX:,} versions")
+    return True
+
+
+def _optional(files: Folder, path: str) -> grid.File | None:
+    with contextlib.suppress(KeyError, web.Unavailable):
+        return files[path]
+    return None

@@ -1,0 +1,207 @@
+"""Reads a file from a web server, with the standard library's client.
+
+The file is read in ranges if the server supports them and states a version, which is an ETag or a
+modification time. Otherwise two requests might see different contents, so the file is downloaded
+once and stored on the grid.
+
+The secret of a web table is its whole URL, including the signature or password. Messages name only
+the URL that the user wrote.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import http.client
+import posixpath
+import re
+import ssl
+import time
+import urllib.error
+import urllib.parse
+import urllib.request
+from collections.abc import Callable
+from typing import IO, Any, TypeVar
+
+import grid
+from grid.data.sql import formats
+from grid.data.sql.errors import SqlError
+from grid.data.sql.sources import access
+from grid.data.sql.sources.places import Place
+from grid.data.sql.sources.remote import failures
+
+T = TypeVar("T")
+
+DOWNLOAD_BYTES_MAX = 16 << 30
+"""The size of the largest file that is read without ranges. A response may never end."""
+_PASSING = (408, 429, 500, 502, 503, 504)
+"""The statuses after which a request is repeated."""
+
+
+class Unavailable(SqlError):
+    """The server has no table at a URL: it refuses the request, or answers with a web page."""
+
+
+class Missing(Unavailable):
+    """The server says that a URL doesn't exist."""
+
+
+def look_up(place: Place, url: str) -> tuple[int, str] | grid.File:
+    """Return the size and version of the file at `url`, or a stored copy if it can't be read in
+    ranges. Raises SqlError.
+    """
+
+    def examine(response: Any) -> tuple[int, str] | grid.File | None:
+        is_html = response.headers.get_content_type() == "text/html"
+        if is_html and response.peek(1).lstrip()[:1] in b"<":
+            raise Unavailable(f"{url} is a web page, not a table. Use the link to the raw file")
+        if response.status != 206:
+            return _stored(url, response)
+        size = re.fullmatch(r"bytes 0-0/(\d+)", response.headers.get("Content-Range", ""))
+        if size and _version(response) and not _is_gzipped(response):
+            return int(size[1]), _version(response)
+        return None
+
+    found = _get(place, url, "0-0", examine)
+    return _get(place, url, "", functools.partial(_stored, url)) if found is None else found
+
+
+def download(place: Place, url: str, version: str, start: int, end: int, out: IO[bytes]) -> None:
+    """Write the file's bytes from `start` up to `end` to `out`, if it still has this `version`."""
+    position = out.tell()
+
+    def receive(response: Any) -> None:
+        if _version(response) != version:
+            raise failures.changed(url)
+        out.seek(position)
+        is_right = response.headers.get("Content-Range", "").startswith(f"bytes {start}-{end - 1}/")
+        # A server may answer a request for all bytes without a range.
+        if not is_right and (start, end) != (0, response.length):
+            raise SqlError(f"can't read {url}: the server sent other bytes than were asked for")
+        if _copy(url, response, out) != end - start:
+            raise ConnectionError
+
+    _get(place, url, f"{start}-{end - 1}", receive)
+
+
+def _version(response: Any) -> str:
+    tag = response.headers.get("ETag", "W/")
+    # A weak ETag doesn't promise equal bytes.
+    version = response.headers.get("Last-Modified") if tag.startswith("W/") else tag
+    size = response.headers.get("Content-Range", f"/{response.length}").rpartition("/")[2]
+    return f"{version} {size}" if version else ""
+
+
+def _is_gzipped(response: Any) -> bool:
+    return bool(response.headers.get("Content-Encoding") == "gzip")
+
+
+def _stored(url: str, response: Any) -> grid.File:
+    """Store a response's whole body on the grid."""
+    name = posixpath.basename(urllib.parse.urlsplit(url).path).strip(".")[-100:] or "download"
+    # Object stores send a file compressed if it was uploaded that way, whatever we ask for.
+    path = grid.scratch(name + ".gz" * (_is_gzipped(response) and not formats.codec_of(name)))
+    with path.open("wb") as out:
+        _copy(url, response, out)
+    return grid.store(path, move=True)
+
+
+def _copy(url: str, response: Any, out: IO[bytes]) -> int:
+    """Copy a response's body and return its size. Raises ConnectionError if it ends early."""
+    size = 0
+    while chunk := response.read(failures.CHUNK_BYTES):
+        size += out.write(chunk)
+        if size > DOWNLOAD_BYTES_MAX:
+            raise SqlError(
+                f"can't read {url}: it has over {DOWNLOAD_BYTES_MAX >> 30} GiB, and the server "
+                "doesn't send parts of it. Download it, and store it with grid put"
+            )
+    if response.length:
+        raise ConnectionError
+    return size
+
+
+def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
+    """Request the bytes `span` of `url`, or all if it is empty, and return `use(response)`.
+
+    Both steps are repeated after a passing failure. Raises SqlError.
+    """
+    for attempt in range(failures.RETRIES_MAX + 1):
+        time.sleep(failures.PAUSE_S * (2**attempt // 2))
+        try:
+            with _opener().open(_request(place, url, span), timeout=failures.SILENCE_S) as response:
+                return use(response)
+        except urllib.error.HTTPError as error:
+            error.close()
+            if error.code == 416:
+                # The file is empty, or has become shorter.
+                if span != "0-0":
+                    raise failures.changed(url) from None
+                span = ""
+            why = f"the server answered {error.code} {http.client.responses.get(error.code, '')}"
+            if error.code not in (416, *_PASSING):
+                raise _refusal(place, url, error.code, why) from None
+        except (
+            urllib.error.URLError,
+            http.client.HTTPException,
+            ConnectionError,
+            TimeoutError,
+            ssl.SSLError,
+        ) as error:
+            why = failures.of_connection(str(error))
+            if isinstance(getattr(error, "reason", None), ssl.SSLCertVerificationError):
+                break
+    raise SqlError(f"can't read {url}: {why}")
+
+
+def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
+    if status in (401, 403) and "secret" in place.options:
+        why += f". If the URL has expired, type: grid secret {place.options['secret']}"
+    elif status in (401, 403):
+        why += (
+            ". If it needs a signature or password, type: grid secret NAME, "
+            "give it the whole URL, and add ?secret=NAME"
+        )
+    elif 300 <= status < 400:
+        why += ", but its redirects lead to no file"
+    return (Missing if status in (404, 410) else Unavailable)(f"can't read {url}: {why}")
+
+
+def _request(place: Place, url: str, span: str) -> urllib.request.Request:
+    """Return the request for `url`, with the password and parameters of the place's secret."""
+    parts, login = urllib.parse.urlsplit(url), ""
+    if name := place.options.get("secret"):
+        whole = access.secret(name, url).strip()
+        found = re.fullmatch(r"(\w+)://(?:([^/?]*)@)?([^/?]+)[^?]*\??(.*)", whole)
+        # Never send the secret to a server that it wasn't made for.
+        if not found or (found[1], found[3]) != (parts.scheme, parts.netloc):
+            raise SqlError(
+                f"the secret {name} is not a URL at {parts.scheme}://{parts.netloc}. "
+                f"Type: grid secret {name}, and give it the whole URL"
+            )
+        parts, login = parts._replace(query=found[4] or parts.query), found[2]
+    request = urllib.request.Request(
+        urllib.parse.quote(parts.geturl(), safe="%/:=&?~+!$,;'@()*[]"),
+        headers={"User-Agent": "peergrid", **({"Range": f"bytes={span}"} if span else {})},
+    )
+    if login:
+        encoded = base64.b64encode(urllib.parse.unquote_to_bytes(login)).decode()
+        request.add_unredirected_header("Authorization", f"Basic {encoded}")
+    return request
+
+
+@functools.cache
+def _opener() -> urllib.request.OpenerDirector:
+    """Return a client that uses this machine's proxies and certificates, and speaks only HTTP."""
+    opener = urllib.request.OpenerDirector()
+    for handler in (
+        urllib.request.ProxyHandler(),
+        urllib.request.HTTPHandler(),
+        urllib.request.HTTPSHandler(context=ssl.create_default_context()),
+        urllib.request.HTTPRedirectHandler(),
+        urllib.request.HTTPErrorProcessor(),
+        urllib.request.HTTPDefaultErrorHandler(),
+        urllib.request.UnknownHandler(),
+    ):
+        opener.add_handler(handler)
+    return opener
