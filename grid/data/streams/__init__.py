@@ -5,6 +5,7 @@
 - `files.py`, `kafka.py` and `tcp.py` read the three kinds of source.
 - `generations.py` recognises a log's lines after any rotation, in the files that `log_files.py`
   lists and reads.
+- `kafka_backlog.py` chooses the messages of a batch, so that partitions are read in time order.
 - `batch.py` defines the batch of records that each source returns.
 """
 
