@@ -24,6 +24,7 @@ import msgspec
 
 import grid
 from grid.api.remote_files import fs
+from grid.data.sql.parquet import nested, types
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),
@@ -104,13 +105,16 @@ def created(path: str | os.PathLike[str]) -> Iterator[Any]:
 
 
 def write_parquet(reader: Any, out: Any, **options: Any) -> None:
-    """Write a `RecordBatchReader`'s rows as Parquet."""
+    """Write a `RecordBatchReader`'s rows as Parquet. Intervals become text (`types.storable`)."""
     import pyarrow as pa
     import pyarrow.parquet as pq
 
-    with pq.ParquetWriter(out, reader.schema, **options) as writer:
+    schema = types.storable(reader.schema)
+    with pq.ParquetWriter(out, schema, **options) as writer:
         held, size = [], 0
         for batch in reader:
+            if schema != reader.schema:
+                batch = pa.record_batch(list(map(_without_intervals, batch.columns)), schema=schema)
             held.append(batch)
             size += batch.nbytes
             if size >= ROW_GROUP_BYTES:
@@ -188,12 +192,10 @@ def watched_for_formulas(reader: Any) -> Any:
 
 def write_json(reader: Any, out: IO[bytes]) -> None:
     """Write the rows as JSON Lines, with one object for each row."""
-    import pyarrow as pa
-
     names = reader.schema.names
     for batch in reader:
         columns = [
-            (as_text(column) if pa.types.is_temporal(column.type) else column).to_pylist()
+            as_text(column).to_pylist() if _is_temporal(column.type) else _values(column)
             for column in batch.columns
         ]
         out.write(
@@ -245,9 +247,30 @@ _JSON = msgspec.json.Encoder(enc_hook=str, decimal_format="number")
 
 
 def _is_number(kind: Any) -> bool:
-    from pyarrow import types
+    import pyarrow as pa
 
-    return bool(types.is_integer(kind) or types.is_floating(kind) or types.is_decimal(kind))
+    return bool(
+        pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind)
+    )
+
+
+def _is_temporal(kind: Any) -> bool:
+    import pyarrow as pa
+
+    return bool(pa.types.is_temporal(kind)) or types.is_interval(kind)
+
+
+def _without_intervals(column: Any) -> Any:
+    return nested.converted(column, types.is_interval, types.interval_texts)
+
+
+def _values(column: Any) -> list[Any]:
+    """Return a column's values for the JSON encoder."""
+    try:
+        return list(_without_intervals(column).to_pylist())
+    # Python's times end in the year 9999 and have no nanoseconds.
+    except (OverflowError, ValueError):
+        return list(nested.converted(column, _is_temporal, as_text).to_pylist())
 
 
 def as_text(column: Any) -> Any:
@@ -262,7 +285,8 @@ def as_text(column: Any) -> Any:
 
     kind = column.type
     if pa.types.is_nested(kind):
-        return each(lambda value: _JSON.encode(value).decode())
+        lines = (None if value is None else _JSON.encode(value) for value in _values(column))
+        return pa.array(lines, pa.string())
     if (
         pa.types.is_binary(kind)
         or pa.types.is_large_binary(kind)
@@ -271,12 +295,8 @@ def as_text(column: Any) -> Any:
         return each(lambda value: "\\x" + value.hex())
     if pa.types.is_duration(kind):
         return each(str, column.cast(pa.duration("us"), safe=False))
-    if pa.types.is_interval(kind):
-        return each(
-            lambda value: (
-                f"{value.months} months {value.days} days {value.nanoseconds / 1e9} seconds"
-            )
-        )
+    if types.is_interval(kind):
+        return types.interval_texts(column)
     texts = column.cast(pa.string())
     # Arrow writes some decimals with an exponent, as in 0E-10, so Python formats such a column
     # instead.
@@ -289,6 +309,10 @@ def as_text(column: Any) -> Any:
     # Append ".0" to whole numbers, so that they are read back as floats.
     if pa.types.is_floating(kind):
         return pc.replace_substring_regex(texts, r"^(-?\d+)$", r"\1.0")
+    # DuckDB stores the date and the time "infinity" as the largest integer.
+    if _is_temporal(kind) and pc.any(pc.starts_with(texts, "<")).as_py():
+        largest = f"^<value out of range: (-?)({(1 << 31) - 1}|{(1 << 63) - 1})>$"
+        texts = pc.replace_substring_regex(texts, largest, r"\1infinity")
     if pa.types.is_timestamp(kind) or pa.types.is_time(kind):
         return pc.replace_substring_regex(texts, r"\.0+($|[Z+-])", r"\1")
     return texts

@@ -36,7 +36,7 @@ from grid.data.sql import (
     runtime_filters,
     tasks,
 )
-from grid.data.sql.engine import local
+from grid.data.sql.engine import local, refit
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
@@ -87,7 +87,7 @@ def sql(text: str, /, **tables: Any) -> Result:
     found = _tables(text, tables)
     for frugal in (False, True):
         try:
-            return _run(text, found, frugal)
+            return refit.retried(functools.partial(_run, text, found, frugal), found)
         # DataFusion is written in Rust, which aborts the process when an allocation fails. A dead
         # worker may therefore also have run out of memory.
         except (MemoryError, grid.WorkerDied) as error:
@@ -117,7 +117,8 @@ def explain(text: str, /, **tables: Any) -> str:
         "\nWithout a grid or a memory limit, the threads of one task run all of this."
         * _suits_threads(found)
     )
-    return "".join(asked) + _plan(text, found, explain=True).text + note
+    plan = refit.retried(lambda: _plan(text, found, explain=True), found)
+    return "".join(asked) + plan.text + note
 
 
 def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:

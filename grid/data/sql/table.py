@@ -1,7 +1,6 @@
 """`Table`, the form in which every input of a SQL query reaches the planner.
 
-A table is a list of Parquet files. This module also merges the schemas of a table's files. It does
-no I/O.
+A table is a list of Parquet files. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -61,11 +60,15 @@ class Table:
     mixes: bool = False
     """True if a column becomes text when its types in different files have no common type."""
     is_rewritable: bool = False
-    """True if the script can answer `parquet.rewrite.Needed`, which earlier releases can't."""
+    """True if the script can answer `engine.refit.Needed`, which earlier releases can't."""
     why_text: dict[str, str] = field(default_factory=dict)
     """A sentence for each column that is text although the user may expect another type. It names
     the column, the table and the cause. A `Table` that an earlier release made lacks this field.
     """
+
+    def path(self, index: int) -> str:
+        """Return the name by which a message refers to the entry of `files` with this index."""
+        return self.paths[index] if self.paths else self.files[index].name
 
 
 def plain(kind: Any) -> Any:
@@ -96,24 +99,3 @@ def check_spelling(schemas: Sequence[Any]) -> None:
                 f"a column is named {other} in some files and {name} in others. Rename the column, "
                 "or combine the files with UNION ALL"
             )
-
-
-def merged(name: str, schemas: Sequence[Any]) -> Any:
-    """Return a schema that can hold the rows of all `schemas`, with columns matched by name.
-
-    Raises SqlError, which mentions the table's `name`, if the columns are incompatible.
-    """
-    import pyarrow as pa
-
-    check_spelling(schemas)
-    several = len(schemas) > 1
-    plains = [
-        pa.schema(
-            pa.field(each.name, plain(each.type), each.nullable or several) for each in schema
-        )
-        for schema in schemas
-    ]
-    try:
-        return pa.unify_schemas(plains, promote_options="permissive")
-    except pa.ArrowException as error:
-        raise SqlError(f"the files of {name} don't fit together: {error}") from None

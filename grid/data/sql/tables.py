@@ -21,7 +21,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
 from grid.data.sql.result import Result
-from grid.data.sql.table import Reader, Table, merged
+from grid.data.sql.table import Reader, Table, plain
 
 FRAME_ROWS = 65536
 """The number of rows in each slice of a data frame that is written to Parquet.
@@ -51,13 +51,13 @@ def resolve(name: str, source: Any, query: str = "", reader: Reader | None = Non
     if isinstance(source, Result):
         return Table(source.files())
     if hasattr(source, "__arrow_c_stream__") or isinstance(source, dict):
-        return _of_frame(name, source)
+        return _of_frame(source)
     places = (
         [source] if isinstance(source, str) or not hasattr(source, "__iter__") else list(source)
     )
     if places and all(isinstance(place, dict) for place in places):
         keys = dict.fromkeys(key for row in places for key in row)
-        return _of_frame(name, {key: [row.get(key) for row in places] for key in keys})
+        return _of_frame({key: [row.get(key) for row in places] for key in keys})
     if not all(isinstance(place, str | os.PathLike) for place in places):
         raise TypeError(
             f"the table {name} is a {type(source).__name__}: give a path, files, "
@@ -147,15 +147,14 @@ def identify(files: list[grid.File]) -> list[tuple[str, grid.File]]:
     return list(map(signatures.identified, files))
 
 
-def _of_frame(name: str, frame: Any) -> Table:
+def _of_frame(frame: Any) -> Table:
     """Store a data frame, an Arrow table or a dict of columns as a table of one Parquet file."""
     import pyarrow as pa
 
     if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):
         frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
     rows = pa.table(frame)
+    schema = pa.schema((each.name, plain(each.type)) for each in rows.schema)
     with local.scratch() as folder:
-        formats.write_parquet(
-            rows.cast(merged(name, [rows.schema])).to_reader(FRAME_ROWS), folder / "frame.parquet"
-        )
+        formats.write_parquet(rows.cast(schema).to_reader(FRAME_ROWS), folder / "frame.parquet")
         return Table([grid.store(folder / "frame.parquet", move=True)])

@@ -87,7 +87,7 @@ def test_options_of_read_parquet() -> None:
     write("a=1/t/b=2/x.parquet", {"x": [0]})
     assert read(hive_partitioning=True) == [(0, 1, 2)]
     assert read(hive_partitioning=False, filename=True) == [(0, "a=1/t/b=2/x.parquet")]
-    with pytest.raises(grid.SqlError, match="no option header. Its options are filename"):
+    with pytest.raises(grid.SqlError, match=r"no option header\. Its options are filename"):
         read(header=True)
     with pytest.raises(grid.SqlError, match="Write filename = true"):
         read(filename="yes")

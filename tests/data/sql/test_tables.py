@@ -151,7 +151,6 @@ def test_sum_of_a_column_goes_beyond_64_bits() -> None:
         (["a\nü\n".encode("utf-16")], "iconv -f UTF-16"),
         ([b"PK\x03\x04"], "is a ZIP archive"),
         (["id\n1\n", "ID\n2\n"], "id in some files and ID in others"),
-        ([{"id": [1]}, {"ID": [2]}], "id in some files and ID in others"),
     ],
 )
 def test_files_that_would_be_misread_are_refused(contents: list[Any], said: str) -> None:

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import urllib.parse
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from grid.data.sql import text
-from grid.data.sql.engine import footers
-from grid.data.sql.engine.session import configure, register_views
+from grid.data.sql.engine import footers, layout, refit
+from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
-from grid.data.sql.table import NULL_PARTITION, Table, merged
+from grid.data.sql.files import signatures
+from grid.data.sql.parquet import types
+from grid.data.sql.table import NULL_PARTITION, Table
+
+NAME_BYTES_MAX = 255
+"""The longest name that file systems allow for a folder."""
+PIECE_CHARS = 16
+"""The number of characters of a long value in one folder's name. Each may take 12 bytes there."""
 
 
 class Registered(NamedTuple):
@@ -33,73 +42,198 @@ def register(
     would treat special characters in a path as patterns or escapes, so it is given symbolic links
     in `folder` instead. Each link is named after the file's index in `paths`.
 
-    Raises SqlError if a file is not valid Parquet, a table's files are incompatible, or a view is
-    invalid.
+    Raises SqlError if a file is not valid Parquet, a view is invalid, or `query` uses a column
+    whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
+    some files as they are.
     """
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     numbered, size = enumerate(paths), 0
-    queries = "\n".join([query, *(table.view[0] for table in tables.values() if table.view)])
-    summed, read = text.summed(queries), text.columns(queries)
+    queries = [query, *(table.view[0] for table in tables.values() if table.view)]
+    summed, read = text.summed("\n".join(queries)), text.columns("\n".join(queries))
     bounds: Counter[str] = Counter()
     may_hide_nan = False
+    layouts: dict[str, layout.Layout] = {}
+    marks: dict[str, tuple[str, str]] = {}
+    # Spark's INT96 timestamps would otherwise be read as nanoseconds, which wrap around in 2262.
+    configure(session, {"execution.parquet.coerce_int96": "us"})
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
         root = folder / f"table{index}"
         root.mkdir()
-        schemas: list[Any] = []
-        for at, (file, (number, path)) in enumerate(zip(table.files, numbered, strict=False)):
+        keys = {key: _pieces(key, values) for key, values in table.partitions.items()}
+        links: list[Path] = []
+        schemas: dict[Any, list[int]] = {}
+        forms: list[tuple[Any, Any, Any]] = []
+        for at, (number, path) in enumerate(itertools.islice(numbered, len(table.files))):
             place = root.joinpath(
-                *(f"{key}={_escaped(values[at])}" for key, values in table.partitions.items())
+                *(f"{key}={values[at]}" for each in keys.values() for key, values in each.items())
             )
             place.mkdir(parents=True, exist_ok=True)
-            (place / f"{number:08}.parquet").symlink_to(path)
-            try:
-                footer = pq.read_metadata(place / f"{number:08}.parquet")
-            except (OSError, pa.ArrowException):
-                raise SqlError(
-                    f"{file.name} of {name} is not a Parquet file, or it is damaged"
-                ) from None
+            links.append(place / f"{number:08}.parquet")
+            links[at].symlink_to(path)
+            footer = _footer(table, links, at)
             size += footers.memory_bytes(footer)
             bounds.update(footers.sum_bounds(footer, summed))
             may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
-            if (schema := footer.schema.to_arrow_schema()) not in schemas:
-                schemas.append(schema)
-        _register_table(session, name, table, root, schemas)
+            schemas.setdefault(_stored(footer, forms, table), []).append(at)
+        found = layouts[name] = layout.of_table(
+            table, list(schemas.items()), functools.partial(_footer, table, links)
+        )
+        absent = {
+            column: f"grid_unfit_{index}_{at}_"
+            for at, column in enumerate(found.schema.names)
+            if column in found.unfit or column in found.conflicts
+        }
+        marks |= {mark: (name, column) for column, mark in absent.items()}
+        # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
+        is_plain = list(schemas) == [found.schema] and not absent and not keys
+        is_plain = is_plain and all(each.converted_type != "ENUM" for each in forms[0][0])
+        frame = _scan(session, root, table, found.schema, keys, absent, is_plain)
+        session.register_view(text.quoted(name), frame)
     # If statistics show one value for a column, DataFusion repeats that value instead of reading
     # the column. That would lose NaNs, which statistics ignore.
     if may_hide_nan:
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
-    register_views(session, tables, huge)
+    try:
+        register_views(session, tables, huge)
+        plan = frame_of(session, query, tables, huge) if marks and query else None
+        shown = "" if plan is None else plan.optimized_logical_plan().display_indent()
+    # DataFusion raises plain `Exception`s.
+    except Exception:
+        # The query may have failed because of the type that we made up for a conflicting column.
+        named = text.names("\n".join(queries))
+        _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in named])
+        raise
+    if used := [each for mark, each in marks.items() if mark in shown]:
+        _refuse_conflicts(layouts, used)
+        raise _needed(tables, layouts, used, queries)
     return Registered(size, huge)
 
 
-def _escaped(value: object) -> str:
-    return NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
+def _footer(table: Table, links: Sequence[Path], at: int) -> Any:
+    """Read the footer of one of the table's files. Raises SqlError if there is none."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    try:
+        return pq.read_metadata(links[at])
+    except (OSError, pa.ArrowException):
+        name = table.path(at)
+        with links[at].open("rb") as data:
+            signatures.refuse_unsupported(name, data.read(signatures.HEAD_BYTES))
+        raise SqlError(f"{name} is not a Parquet file, or it is damaged") from None
 
 
-def _register_table(session: Any, name: str, table: Table, root: Path, schemas: list[Any]) -> None:
-    """Register the Parquet files below `root` as one table, with its partition columns typed."""
+def _stored(footer: Any, forms: list[tuple[Any, Any, Any]], table: Table) -> Any:
+    """Return a file's stored schema. `forms` caches the answers, since most files are alike."""
+    form = footer.schema, footer.schema.to_arrow_schema()
+    for *known, schema in forms:
+        if tuple(known) == form:
+            return schema
+    forms.append((*form, types.stored_schema(footer, is_literal=not table.is_rewritable)))
+    return forms[-1][2]
+
+
+def _pieces(key: str, values: Sequence[Any]) -> dict[str, list[str]]:
+    """Return a partition column's values as they are spelled in folder names, by the folders' key.
+
+    A value that is too long for one name, such as a file's path, is spread over several folders.
+    """
+    texts = [
+        NULL_PARTITION if value is None else urllib.parse.quote(str(value), safe="")
+        for value in values
+    ]
+    if len(key.encode()) + max(map(len, texts), default=0) < NAME_BYTES_MAX:
+        return {key: texts}
+    texts = [NULL_PARTITION if value is None else str(value) for value in values]
+    return {
+        f"{key}_{start}_": [
+            urllib.parse.quote(each[start : start + PIECE_CHARS], safe="") for each in texts
+        ]
+        for start in range(0, max(map(len, texts)), PIECE_CHARS)
+    }
+
+
+def _scan(
+    session: Any,
+    root: Path,
+    table: Table,
+    schema: Any,
+    keys: Mapping[str, Collection[str]],
+    absent: Mapping[str, str],
+    is_plain: bool,
+) -> Any:
+    """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
+
+    `keys` has the folders' keys for each partition column. `absent` gives a made-up name to each
+    column that can't be scanned. No file has a column of that name, so DataFusion leaves the real
+    one alone, and the name shows in a query's plan only if the query needs the column.
+    """
     import pyarrow as pa
     from datafusion import column, functions, literal
 
-    schema = merged(name, schemas) if table.schema is None else table.schema
-    types = {key: pa.array(values).type for key, values in table.partitions.items()}
-    types |= {field.name: field.type for field in schema if field.name in types}
-    schema = pa.schema(field for field in schema if field.name not in types)
-    keys = [(key, pa.string()) for key in types]
-    frame = session.read_parquet(
-        f"{root}/", table_partition_cols=keys, schema=None if schemas == [schema] else schema
+    scanned = pa.schema(
+        pa.field(absent[each.name], each.type) if each.name in absent else each
+        for each in schema
+        if each.name not in keys
     )
-    for key, kind in types.items():
-        value = functions.nullif(column(text.quoted(key)), literal(pa.scalar(NULL_PARTITION)))
-        frame = frame.with_column(key, value.cast(pa.string() if pa.types.is_null(kind) else kind))
-    # DataFusion puts partition columns last, so restore the order of the table's own schema.
-    if types and table.schema is not None:
-        frame = frame.select(
-            *(column(text.quoted(key)) for key in dict.fromkeys([*table.schema.names, *types]))
-        )
-    session.register_view(text.quoted(name), frame)
+    frame = session.read_parquet(
+        f"{root}/",
+        table_partition_cols=[(key, pa.string()) for each in keys.values() for key in each],
+        schema=None if is_plain else scanned,
+    )
+    if not keys and not absent:
+        return frame
+
+    def value(name: str) -> Any:
+        if name not in keys:
+            return column(text.quoted(absent.get(name, name)))
+        first, *rest = (column(text.quoted(key)) for key in keys[name])
+        whole = functions.concat(first, *rest) if rest else first
+        kinds = [each.type for each in schema if each.name == name]
+        kinds += [pa.array(table.partitions[name]).type, pa.string()]
+        kind = next(each for each in kinds if not pa.types.is_null(each))
+        return functions.nullif(whole, literal(pa.scalar(NULL_PARTITION))).cast(kind)
+
+    names = dict.fromkeys([*schema.names, *keys])
+    return frame.select(*(value(name).alias(name) for name in names))
+
+
+def _refuse_conflicts(layouts: Mapping[str, layout.Layout], used: list[tuple[str, str]]) -> None:
+    """Raise SqlError if one of the `used` pairs of a table and a column has no common type."""
+    for name, column in used:
+        if column in layouts[name].conflicts:
+            raise SqlError(
+                f"{layouts[name].differences[column]}. {refit.UNION}, or read a plain column as "
+                "text with read_parquet(PATH, union_by_name = true)"
+            ) from None
+
+
+def _needed(
+    tables: Mapping[str, Table],
+    layouts: Mapping[str, layout.Layout],
+    used: list[tuple[str, str]],
+    queries: list[str],
+) -> Exception:
+    """Return the exception that asks the script to rewrite files for the `used` columns."""
+    words = list(map(text.columns, queries))
+    named = {word for each in words for word in each}
+    rows = text.rows(queries[0]) if len(queries) == 1 else None
+    orders = {}
+    for name in dict.fromkeys(name for name, _ in used):
+        found, needed = layouts[name], [column for table, column in used if table == name]
+        if not tables[name].is_rewritable:
+            return SqlError(
+                f"the files of {name} spell the column {needed[0]} differently, or give it "
+                "different types. Upgrade peergrid on the machine that runs the job's script"
+            )
+        others = [
+            column
+            for column in found.schema.names
+            if (column.lower() in named or not all(words))
+            and column not in {*found.unfit, *found.conflicts, *tables[name].partitions}
+        ]
+        order = refit.Order(found.schema, [*needed, *others], rows, found.differences)
+        orders[name] = order, sorted({at for column in needed for at in found.unfit[column]})
+    return refit.Needed(orders)

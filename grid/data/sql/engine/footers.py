@@ -1,7 +1,8 @@
 """Answers questions about a Parquet file from the statistics in its footer, without reading rows.
 
-`catalog.py` uses the answers to estimate a query's size and to avoid two kinds of wrong result:
-sums that overflow, and NaNs that go unnoticed. Each `footer` is a `pyarrow.parquet.FileMetaData`.
+`catalog.py` uses the answers to estimate a query's size and to avoid wrong results: sums that
+overflow, NaNs that go unnoticed, and casts that lose digits. Each `footer` is a
+`pyarrow.parquet.FileMetaData`.
 """
 
 from __future__ import annotations
@@ -46,6 +47,45 @@ def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
         if column.physical_type in ("FLOAT", "DOUBLE")
         and (not names or column.path.lower() in names)
     )
+
+
+def has_values(footer: Any, name: str) -> bool:
+    """Return False if the statistics show that the column `name` has only nulls, or no rows."""
+    return any(
+        chunk.statistics is None or chunk.statistics.null_count != chunk.num_values or is_nested
+        for chunk, is_nested in _chunks(footer, name)
+    )
+
+
+def is_within(footer: Any, name: str, limit: int) -> bool:
+    """Return whether the statistics prove that no raw integer in the column `name` has a magnitude
+    above `limit`.
+    """
+
+    def fits(chunk: Any) -> bool:
+        found = chunk.statistics
+        if found is None or chunk.physical_type not in ("INT32", "INT64"):
+            return False
+        if not found.has_min_max:
+            return bool(found.null_count == chunk.num_values)
+        # The raw form of a huge unsigned integer is negative.
+        low, high = (
+            (found.min, found.max)
+            if found.logical_type.type == "INT"
+            else (found.min_raw, found.max_raw)
+        )
+        return bool(max(-low, high) <= limit)
+
+    return all(fits(chunk) for chunk, _ in _chunks(footer, name))
+
+
+def _chunks(footer: Any, name: str) -> Iterator[tuple[Any, bool]]:
+    """Yield the non-empty chunks of the column `name`, each with whether it is a nested member."""
+    for index, column in enumerate(footer.schema):
+        if column.path == name or column.path.startswith(f"{name}."):
+            for group in map(footer.row_group, range(footer.num_row_groups)):
+                if group.num_rows:
+                    yield group.column(index), column.path != name
 
 
 def _statistics(footer: Any, column: int) -> Iterator[Any]:

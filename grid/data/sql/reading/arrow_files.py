@@ -12,8 +12,13 @@ from grid.data.sql.table import plain
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     import pyarrow as pa
 
-    reader = pa.ipc.open_file(data)
+    # Arrow has a format for files and one for streams. Hugging Face's data sets use the second.
+    if data.peek(6).startswith(b"ARROW1"):
+        reader = pa.ipc.open_file(data)
+        batches = map(reader.get_batch, range(reader.num_record_batches))
+    else:
+        batches = reader = pa.ipc.open_stream(data)
     own = pa.schema((each.name, plain(each.type)) for each in reader.schema)
     yield own.empty_table()
-    for index in range(reader.num_record_batches):
-        yield pa.table(reader.get_batch(index)).cast(own)
+    for batch in batches:
+        yield pa.table(batch).cast(own)

@@ -80,7 +80,10 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             found = asked[key].empty
         # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
         tables[key] = replace(
-            found, files=[file.part() for file in found.files], hidden=key != name
+            found,
+            files=[file.part() for file in found.files],
+            hidden=key != name,
+            is_rewritable=True,
         )
 
     for name in text.tables(query, given):

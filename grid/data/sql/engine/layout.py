@@ -1,0 +1,163 @@
+"""Derives a table's schema from the footers of its files, and finds the files that don't fit it.
+
+Columns are matched by name, in any case. A column whose types differ gets a type that holds them
+all. A few such types hold only most values: a float holds integers up to 2**53, and nanoseconds
+reach from 1677 to 2262. If a file's statistics don't prove that its values fit, the file is marked
+for rewriting, which checks each value.
+
+Nothing here is an error yet, because the query may not use the column.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from grid.data.sql.engine import footers
+from grid.data.sql.errors import SqlError
+from grid.data.sql.parquet import nested, types
+from grid.data.sql.table import Table
+
+
+@dataclass
+class Layout:
+    """The schema of a table, and the columns that can't be scanned as they are."""
+
+    schema: Any
+    unfit: dict[str, list[int]] = field(default_factory=dict)
+    """The indexes of the files that must be rewritten before a query can read each column."""
+    conflicts: set[str] = field(default_factory=set)
+    """The columns that can't be read at all, because their types have no common type."""
+    differences: dict[str, str] = field(default_factory=dict)
+    """A sentence that names two files and their types, for each column whose types differ."""
+
+
+@dataclass(frozen=True)
+class _Variant:
+    """The name and the stored type that a column has in some of the table's files."""
+
+    name: str
+    kind: Any
+    files: list[int]
+
+
+def of_table(
+    table: Table, schemas: Sequence[tuple[Any, list[int]]], footer: Callable[[int], Any]
+) -> Layout:
+    """Return the layout of `table`. Raises SqlError if a file has two columns of one name.
+
+    `schemas` pairs each distinct stored schema with the indexes of its files. `footer` reads the
+    footer of the file with an index, and is called only where types differ.
+    """
+    import pyarrow as pa
+
+    is_declared = table.schema is not None
+    names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
+    for schema, files in () if is_declared else schemas:
+        own = schema.names
+        if len({*own}) < len(own):
+            twice = next(name for name in own if own.count(name) > 1)
+            raise SqlError(
+                f"{table.path(files[0])} has two columns named {twice}. Rename one of them"
+            )
+        known = list(names)
+        names |= {name: None for name in own if types.match(name, own, known) is None}
+    columns: dict[str, list[_Variant]] = {name: [] for name in names}
+    for schema, files in schemas:
+        own = schema.names
+        for each in schema:
+            name = each.name if each.name in names else types.match(each.name, own, list(names))
+            if name is not None:
+                columns[name].append(_Variant(each.name, each.type, files))
+
+    layout, fields = Layout(None), []
+    for name, variants in columns.items():
+        if is_declared:
+            kind = types.queried(table.schema.field(name).type)
+        else:
+            kind, pair = _common(variants, footer)
+            if pair:
+                one, other = (
+                    f"{types.queried(each.kind)} in {table.path(each.files[0])}" for each in pair
+                )
+                layout.differences[name] = f"the column {name} is {one}, but {other}"
+        if kind is None and name in table.partitions:
+            kind = pa.null()
+        elif kind is None:
+            is_flat = not any(nested.shape(each.kind) for each in variants)
+            kind = pa.string() if is_flat else types.queried(variants[0].kind)
+            if not (table.mixes and is_flat):
+                layout.conflicts.add(name)
+        is_checked = table.is_rewritable and not is_declared
+        unfit = [
+            at
+            for each in variants
+            if name not in table.partitions
+            for at in _unfit(each, name, kind, footer if is_checked else None)
+        ]
+        if unfit and (table.is_rewritable or not is_declared):
+            layout.unfit[name] = unfit
+        if is_declared:
+            fields.append(table.schema.field(name).with_type(kind))
+        else:
+            is_required = len(schemas) == 1 and not all(
+                schemas[0][0].field(each.name).nullable for each in variants
+            )
+            fields.append(pa.field(name, kind, not is_required))
+    if not is_declared:
+        # The partition columns were matched first, but they are shown last.
+        fields = fields[len(table.partitions) :] + fields[: len(table.partitions)]
+    layout.schema = pa.schema(fields)
+    return layout
+
+
+def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any, list[_Variant]]:
+    """Return a column's type, or None if it has none, and two variants that differ, if any do."""
+    import pyarrow as pa
+
+    kind, pair = _widest(variants)
+    if kind is None:
+        # A writer that sees only nulls has to make up a type, as pandas does with float.
+        filled = [
+            _Variant(each.name, each.kind, files)
+            for each in variants
+            if (files := [at for at in each.files if footers.has_values(footer(at), each.name)])
+        ]
+        kind, pair = _widest(filled)
+    is_fine = pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
+    # Far dates are more common than nanoseconds that matter.
+    if is_fine and any(_unfit(each, each.name, kind, footer) for each in variants):
+        kind = pa.timestamp("us", kind.tz)
+    return kind, pair
+
+
+def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
+    import pyarrow as pa
+
+    typed = [each for each in variants if not pa.types.is_null(each.kind)]
+    kinds = [types.queried(each.kind) for each in typed]
+    kind, pair = kinds[0] if kinds else pa.null(), list[_Variant]()
+    for at, own in enumerate(kinds):
+        if own != kinds[0]:
+            other = next((n for n in range(at) if types.wider(own, kinds[n]) is None), 0)
+            pair = [typed[other], typed[at]]
+            if (kind := types.wider(kind, own)) is None:
+                break
+    return kind, pair
+
+
+def _unfit(
+    variant: _Variant, name: str, kind: Any, footer: Callable[[int], Any] | None
+) -> list[int]:
+    """Return the files of `variant` that DataFusion can't scan as the column `name` of type `kind`.
+
+    Without `footer`, all values are trusted to fit.
+    """
+    pairs = types.pairs(variant.kind, kind)
+    if pairs is None or variant.name != name:
+        return variant.files
+    limits = [limit for pair in pairs if (limit := types.limit(*pair)) is not None]
+    if not limits or footer is None:
+        return []
+    return [at for at in variant.files if not footers.is_within(footer(at), name, min(limits))]

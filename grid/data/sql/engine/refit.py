@@ -1,0 +1,178 @@
+"""Rewrites the Parquet files whose columns DataFusion can't scan as the table's types.
+
+DataFusion scans most files as they are, and casts their columns. But it reads a UUID as bytes,
+drops the months of an interval, and reads `ID` as null if the table says `id`. Such files are
+rewritten first, but only if the query uses the column.
+
+Only the task that plans a query reads the footers, so only that task can tell which files these
+are (`layout.py`). It raises `Needed`. The script then has the files rewritten in parallel, and
+starts the query again. A query on ordinary files therefore pays nothing for this.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple, TypeVar
+
+import grid
+from grid.api.errors import GridError
+from grid.data.sql import formats, progress
+from grid.data.sql.engine import local
+from grid.data.sql.errors import SqlError
+from grid.data.sql.parquet import nested, types
+from grid.data.sql.table import Table
+
+T = TypeVar("T")
+
+TASK_BYTES = 64 << 20
+"""The part of a file that one task rewrites. It takes a few seconds."""
+BATCH_ROWS = 16384
+UNION = "Read the files as separate tables, cast the column, and combine them with UNION ALL"
+
+
+class Order(NamedTuple):
+    """The instructions for rewriting files of one table."""
+
+    schema: Any
+    """The schema of the whole table."""
+    columns: list[str]
+    """The columns that the query may read. The rewritten files have no others."""
+    rows: int | None
+    """The number of rows that suffice for the query, or None if it needs all."""
+    differences: dict[str, str]
+    """See `Layout.differences`."""
+
+
+class Needed(GridError):
+    """Files must be rewritten before the query can run.
+
+    The only argument maps the name of each table to its `Order` and the indexes of the files.
+    """
+
+
+def retried(attempt: Callable[[], T], tables: dict[str, Table]) -> T:
+    """Return `attempt()`. If it raises `Needed`, rewrite files, update `tables` and try again."""
+    try:
+        return attempt()
+    except Needed as needed:
+        orders = needed.args[0]
+    try:
+        for name, (order, indexes) in orders.items():
+            tables[name] = _rewritten(tables[name], order, indexes)
+    except SqlError as error:
+        # Drop the task's traceback, which tells the user nothing about the query.
+        raise SqlError(str(error)) from None
+    return attempt()
+
+
+def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
+    """Return `table` with the files at `indexes` replaced. A large file becomes several."""
+    paths = list(map(table.path, range(len(table.files))))
+    shares = [(at, start) for at in indexes for start in range(0, table.files[at].size, TASK_BYTES)]
+    results = grid.map(
+        progress.Named("convert", rewrite_file),
+        [table.files[at] for at, _ in shares],
+        [paths[at] for at, _ in shares],
+        [(start, start + TASK_BYTES) for _, start in shares],
+        [order] * len(shares),
+    )
+    files = [[file] for file in table.files]
+    counted = progress.counted(results, "converting columns", len(shares))
+    for (at, start), file in zip(shares, counted, strict=True):
+        files[at] = [*(files[at] if start else ()), file.part()]
+    origins = [at for at, each in enumerate(files) for _ in each]
+    return replace(
+        table,
+        files=list(itertools.chain(*files)),
+        schema=order.schema,
+        partitions={
+            key: [values[at] for at in origins] for key, values in table.partitions.items()
+        },
+        paths=[paths[at] for at in origins],
+    )
+
+
+def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order) -> grid.File:
+    """Store the row groups of `file` that start within the byte range `span`, with the table's
+    names and types. This function runs as a task.
+
+    Raises SqlError, which calls the file `path`, if it is damaged or a value would change.
+    """
+    with local.scratch() as folder:
+        import pyarrow as pa
+        import pyarrow.parquet as pq
+
+        with file.open("rb") as data:
+            stored = types.stored_schema(pq.read_metadata(data))
+        own, all_names = stored.names, order.schema.names
+        matches = {name: types.match(name, own, all_names) for name in own}
+        names = {name: target for name, target in matches.items() if target in order.columns}
+        schema = pa.schema((name, order.schema.field(name).type) for name in names.values())
+        source = pq.ParquetFile(
+            local.parquet(file, folder, span, " ".join(names)), coerce_int96_timestamp_unit="us"
+        )
+        firsts = (source.metadata.row_group(at).column(0) for at in range(source.num_row_groups))
+        groups = [
+            at
+            for at, first in enumerate(firsts)
+            if span[0] <= (first.dictionary_page_offset or first.data_page_offset) < span[1]
+        ]
+
+        def column(batch: Any, name: str, target: str) -> Any:
+            try:
+                return _conformed(batch[name], stored.field(name).type, schema.field(target).type)
+            except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+                what = order.differences.get(target, f"the column {target} has another type")
+                raise SqlError(f"{what}, and {path} can't be converted: {error}. {UNION}") from None
+
+        def batches() -> Iterator[Any]:
+            rows = 0
+            for batch in source.iter_batches(BATCH_ROWS, groups, list(names)) if groups else ():
+                yield pa.record_batch([column(batch, *each) for each in names.items()], schema=text)
+                rows += len(batch)
+                if order.rows is not None and rows >= order.rows:
+                    return
+
+        text = types.storable(schema).remove_metadata()
+        try:
+            formats.write_parquet(
+                pa.RecordBatchReader.from_batches(text, batches()), folder / file.name
+            )
+        except pa.ArrowInvalid as error:
+            raise SqlError(f"{path} is damaged: {error}") from None
+        return grid.store(folder / file.name, move=True)
+
+
+def _conformed(array: Any, stored: Any, target: Any) -> Any:
+    """Convert `array`, whose stored type is `stored`, to `target`. Intervals become text."""
+    import pyarrow as pa
+
+    kind = types.without_intervals(target)
+    array = array.storage if isinstance(array, pa.ExtensionArray) else array
+    if array.null_count == len(array):
+        return pa.nulls(len(array), kind)
+    if nested.shape(stored) and nested.shape(stored) == nested.shape(target):
+        own = dict(
+            zip(
+                types.names_in(stored, target),
+                zip(
+                    nested.parts(array), (each.type for each in nested.members(stored)), strict=True
+                ),
+                strict=True,
+            )
+        )
+        members = nested.members(target)
+        parts = [
+            _conformed(*own[each.name], each.type)
+            if each.name in own
+            else _conformed(pa.nulls(len(array)), pa.null(), each.type)
+            for each in members
+        ]
+        array = nested.with_parts(array, parts, [each.name for each in members])
+    elif types.is_interval(stored) and array.type != pa.string():
+        array = types.interval_texts(array)
+    elif array.type == pa.binary(16) and (stored == pa.uuid() or target == pa.string()):
+        array = types.uuid_texts(array)
+    return array.cast(kind)

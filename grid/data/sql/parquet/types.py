@@ -1,0 +1,266 @@
+"""The rules for the types of Parquet columns. This module does no I/O.
+
+A column's *stored* type says what is in one file (`stored_schema`). Its *queried* type is what a
+query sees (`queried`), and the table's type is wide enough for the queried types of all files.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any
+
+from grid.data.sql.parquet import nested
+
+FLOAT_DIGITS = 15
+"""The number of decimal digits that a 64-bit float always keeps."""
+DECIMAL_DIGITS_MAX = 76
+INTERVALS = b"peergrid.intervals"
+"""The key in a file's metadata that lists the numbers of its text columns that hold intervals."""
+TICKS = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
+"""The number of ticks in a second, for each unit of time."""
+
+
+def stored_schema(footer: Any, is_literal: bool = False) -> Any:
+    """Return the stored types of the file with this footer, as a schema.
+
+    With `is_literal`, UUIDs and intervals are the bytes that hold them.
+    """
+    import pyarrow as pa
+
+    columns = enumerate(footer.schema)
+    schema = footer.schema.to_arrow_schema()
+    intervals = () if is_literal else (schema.metadata or {}).get(INTERVALS, b"").split()
+
+    def stored(kind: Any) -> Any:
+        if isinstance(kind, pa.BaseExtensionType):
+            return nested.retyped(kind.storage_type, stored)
+        number, column = next(columns)
+        if kind == pa.string() and b"%d" % number in intervals:
+            return pa.month_day_nano_interval()
+        # Spark's timestamps reach the year 9999, but 64 bits of nanoseconds end in 2262.
+        if column.physical_type == "INT96":
+            return pa.timestamp("us")
+        if column.physical_type == "BYTE_ARRAY" and column.converted_type == "ENUM":
+            return pa.string()
+        if column.physical_type == "FIXED_LEN_BYTE_ARRAY" and not is_literal:
+            if column.converted_type == "INTERVAL":
+                return pa.month_day_nano_interval()
+            if column.logical_type.type == "UUID":
+                return pa.uuid()
+        return kind
+
+    return pa.schema(
+        pa.field(each.name, nested.retyped(each.type, stored), each.nullable) for each in schema
+    )
+
+
+def storable(schema: Any) -> Any:
+    """Return the schema with which to write rows of `schema` to Parquet.
+
+    Parquet's own intervals can't be negative or finer than a millisecond, and pyarrow doesn't write
+    them. Intervals therefore become text, and the metadata lets `stored_schema` recognise them.
+    """
+    import pyarrow as pa
+
+    leaves = (leaf for kind in schema.types for leaf in nested.leaves(kind))
+    numbers = [str(number) for number, leaf in enumerate(leaves) if is_interval(leaf)]
+    if not numbers:
+        return schema
+    fields = (each.with_type(without_intervals(each.type)) for each in schema)
+    return pa.schema(fields, {INTERVALS: " ".join(numbers)})
+
+
+def without_intervals(kind: Any) -> Any:
+    """Return `kind` with text in place of intervals."""
+    import pyarrow as pa
+
+    return nested.retyped(kind, lambda leaf: pa.string() if is_interval(leaf) else leaf)
+
+
+def is_interval(kind: Any) -> bool:
+    """Return whether `kind` is one of Arrow's three interval types. pyarrow's test knows one."""
+    return str(kind) in ("month_interval", "day_time_interval", "month_day_nano_interval")
+
+
+def queried(kind: Any) -> Any:
+    """Return the type that a query sees for a column of the stored type `kind`."""
+    import pyarrow as pa
+
+    usual = {
+        pa.string_view(): pa.string(),
+        pa.binary_view(): pa.binary(),
+        pa.float16(): pa.float32(),
+    }
+
+    def change(leaf: Any) -> Any:
+        if pa.types.is_dictionary(leaf):
+            return change(leaf.value_type)
+        if isinstance(leaf, pa.BaseExtensionType):
+            return pa.string() if leaf == pa.uuid() else queried(leaf.storage_type)
+        return usual.get(leaf, leaf)
+
+    return nested.retyped(kind, change)
+
+
+def match(name: str, own: Sequence[str], others: Sequence[str]) -> str | None:
+    """Return the name in `others` for the column `name` of a file whose columns are `own`.
+
+    Case is ignored, unless the file has both spellings.
+    """
+    if name in others:
+        return name
+    return next((each for each in others if each.lower() == name.lower() and each not in own), None)
+
+
+def wider(one: Any, other: Any) -> Any:
+    """Return the type that holds the values of two queried types, or None if there is none.
+
+    The result holds every value, unless `limit` says otherwise.
+    """
+    import pyarrow as pa
+    from pyarrow import types
+
+    if one == other or types.is_null(other):
+        return one
+    if types.is_null(one):
+        return other
+    if nested.shape(one) or nested.shape(other):
+        return _wider_nested(one, other) if nested.shape(one) == nested.shape(other) else None
+    pair = one, other
+    if all(types.is_timestamp(each) or types.is_date(each) for each in pair):
+        times = list(filter(types.is_timestamp, pair))
+        # A time without a zone counts as UTC, as it does in a query.
+        zones = [each.tz for each in times]
+        zone = zones[0] if len({*zones}) == 1 else "UTC"
+        units = [each.unit for each in times]
+        return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
+    exact = list(filter(None, map(_digits, pair)))
+    if exact and any(map(types.is_floating, pair)):
+        is_long = any(map(types.is_decimal, pair)) and sum(exact[0]) > FLOAT_DIGITS
+        return None if is_long else pa.float64()
+    if len(exact) == 2 and (
+        any(map(types.is_decimal, pair))
+        or (pa.uint64() in pair and any(map(types.is_signed_integer, pair)))
+    ):
+        whole, scale = map(max, zip(*exact, strict=True))
+        if whole + scale > DECIMAL_DIGITS_MAX:
+            return None
+        return (pa.decimal128 if whole + scale <= 38 else pa.decimal256)(whole + scale, scale)
+    try:
+        schemas = [pa.schema({"": each}) for each in pair]
+        return pa.unify_schemas(schemas, promote_options="permissive").types[0]
+    except pa.ArrowException:
+        return None
+
+
+def _digits(kind: Any) -> tuple[int, int] | None:
+    """Return the digits before and after the point of an integer or decimal type, or else None."""
+    from pyarrow import types
+
+    if types.is_integer(kind):
+        return len(str(1 << kind.bit_width - types.is_signed_integer(kind))), 0
+    return (kind.precision - kind.scale, kind.scale) if types.is_decimal(kind) else None
+
+
+def _wider_nested(one: Any, other: Any) -> Any:
+    import pyarrow as pa
+
+    kinds = {each.name: each.type for each in nested.members(one)}
+    for name, each in zip(names_in(other, one), nested.members(other), strict=True):
+        key = name or each.name
+        kinds[key] = wider(kinds.get(key, pa.null()), each.type)
+    if any(kind is None for kind in kinds.values()):
+        return None
+    fields = [pa.field(*each) for each in kinds.items()]
+    return pa.list_(fields[0]) if nested.shape(one) == "list" else nested.with_members(one, fields)
+
+
+def names_in(kind: Any, target: Any) -> list[str | None]:
+    """Return the name that each member of `kind` has in `target`, a type of the same shape."""
+    own, others = ([each.name for each in nested.members(one)] for one in (kind, target))
+    if nested.shape(kind) != "struct":
+        return [*others]
+    return [match(name, own, others) for name in own]
+
+
+def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
+    """Return each leaf of the stored type `kind` with its type in `target`.
+
+    Return None if DataFusion can't convert the one to the other while it scans a file.
+    """
+    import pyarrow as pa
+
+    if pa.types.is_null(kind):
+        return []
+    if nested.shape(kind) != nested.shape(target):
+        return None
+    if not nested.shape(kind):
+        if pa.types.is_interval(target):
+            # A rewritten file has its intervals as plain text, which DataFusion parses.
+            return [] if kind == pa.string() else None
+        is_uuid = kind == pa.uuid() or (kind, target) == (pa.binary(16), pa.string())
+        return None if is_uuid or wider(queried(kind), target) is None else [(kind, target)]
+    found: list[tuple[Any, Any]] = []
+    kinds = {each.name: each.type for each in nested.members(target)}
+    for name, each in zip(names_in(kind, target), nested.members(kind), strict=True):
+        if name is not None:
+            below = pairs(each.type, kinds[name])
+            if below is None or (name != each.name and nested.shape(kind) == "struct"):
+                return None
+            found += below
+    # DataFusion refuses to convert between structs that have no field in common.
+    return found if any(names_in(kind, target)) else None
+
+
+def limit(kind: Any, target: Any) -> int | None:
+    """Return the magnitude up to which the raw values of the leaf `kind` survive a cast to
+    `target`, or None if all do.
+    """
+    import pyarrow as pa
+    from pyarrow import types
+
+    if types.is_floating(target) and kind in (pa.int64(), pa.uint64()):
+        return 1 << 53
+    if types.is_timestamp(target) and types.is_timestamp(kind) and kind.unit != target.unit:
+        return (1 << 63) // (TICKS[target.unit] // TICKS[kind.unit]) if kind.unit != "ns" else 0
+    if types.is_timestamp(target) and types.is_date(kind):
+        return (1 << 63) // (TICKS[target.unit] * 86400)
+    return None
+
+
+def uuid_texts(array: Any) -> Any:
+    """Return an array of 16-byte values as text in the usual form, with four hyphens."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    validity, data = array.buffers()
+    digits = pa.py_buffer(memoryview(data or b"").hex().encode())
+    texts = pa.Array.from_buffers(
+        pa.binary(32), len(array), [validity, digits], offset=array.offset
+    ).cast(pa.binary())
+    for at in (20, 16, 12, 8):
+        texts = pc.binary_replace_slice(texts, at, at, "-")
+    return texts.cast(pa.string())
+
+
+def interval_texts(array: Any) -> Any:
+    """Return an array of intervals as text that SQL can cast back, without loss.
+
+    The array has one of Arrow's three interval types, or the 12 bytes of Parquet's.
+    """
+    import pyarrow as pa
+
+    width = array.type.byte_width
+    layout = struct.Struct({4: "<i", 8: "<ii", 12: "<iiI", 16: "<iiq"}[width])
+    data = array.buffers()[1]
+
+    def text(at: int) -> str:
+        values = layout.unpack_from(data, (array.offset + at) * width)
+        months, days, ticks = (*[0] * (width == 8), *values, 0, 0)[:3]
+        seconds = f"{Decimal(ticks * (1 if width == 16 else 10**6)).scaleb(-9):f}".rstrip("0")
+        return f"{months} months {days} days {seconds}{'0' * seconds.endswith('.')} seconds"
+
+    is_valid = array.is_valid().to_pylist()
+    return pa.array([text(at) if valid else None for at, valid in enumerate(is_valid)], pa.string())
