@@ -277,10 +277,11 @@ def fsck(
                 format_size(peer["used_bytes"]),
                 format_size(peer["quota_bytes"]),
                 str(peer["damaged"]),
+                _cache_use(peer),
             )
             for peer in report["peers"]
         ]
-        console.lines(table(("machine", "used", "quota", "damaged"), rows))
+        console.lines(table(("machine", "used", "quota", "damaged", "read cache"), rows))
         console.data(f"{plural(report['files'], 'file')}, {format_size(report['bytes'])}")
         if few := report["under_replicated"]:
             console.data(
@@ -296,6 +297,12 @@ def fsck(
         _explain_absence(report)
     if report["unavailable"]:
         raise typer.Exit(FAILED)
+
+
+def _cache_use(peer: dict[str, Any]) -> str:
+    """Describe a machine's cache of the files that it has read. Earlier releases report none."""
+    used, limit = peer.get("cache_bytes"), peer.get("cache_limit_bytes")
+    return "-" if used is None or limit is None else f"{format_size(used)} of {format_size(limit)}"
 
 
 def _explain_absence(report: dict[str, Any]) -> None:

@@ -175,6 +175,7 @@ class Contents:
         """
         node = self._node
         node.holdings.lend(blob)
+        node.cache.touch(blob)
         await node.scrubber.check(blob)
         if (path := await self._here(blob)) is not None:
             return path
@@ -236,6 +237,11 @@ class Contents:
         skipped = {self._node.peers.me, *self._node.peers.members.cut_off()}
         holders = [peer for peer in holders if peer not in skipped]
         if into is None or size <= CHUNK_BYTES:
-            return await fetcher.fetch(blob, size, holders)
+            path = await fetcher.fetch(blob, size, holders)
+            # A long download outlasts the protection that the blob got when the read began.
+            self._node.holdings.lend(blob)
+            self._node.wake()
+            self._node.cache.add(blob)
+            return path
         await fetcher.fetch_part(blob, size, holders, offset, length, into)
         return into

@@ -108,6 +108,11 @@ class Status(_Value, frozen=True):
     """The number of peers to which this peer is connected."""
     is_borrowed: bool = False
     """True if the peer will leave at a set time, which makes it the last choice for a copy."""
+    cache_bytes: int | None = None
+    """The size of the files that the peer keeps only because it has read them. This field and the
+    next are None if the peer's release doesn't limit these files.
+    """
+    cache_limit_bytes: int | None = None
 
     @property
     def stores(self) -> bool:

@@ -7,8 +7,9 @@ responsible part.
 
 A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
 background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked
-to store a copy, or when it creates the catalogue. From then on, its folder is evidence that this
-grid has files, even while all replicas of the catalogue are unreachable.
+to store a copy, when it downloads a file, or when it creates the catalogue. From then on, its
+folder is evidence that this grid has files, even while all replicas of the catalogue are
+unreachable.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import Disk, sync_folder
 from grid.storage.blobs.fetch import Fetcher
+from grid.storage.read_cache import ReadCache
 
 SETTLE_S: Final = 15.0
 """The maximum time for which the leader delays a request while the catalogue's group is changing.
@@ -51,6 +53,8 @@ caught up, so that it survives the loss of the founder.
 After a network split, reads and writes also wait until the other side's catalogue has been merged.
 Otherwise the other side's files would appear to be missing.
 """
+TIDY_S: Final = 10.0
+"""The interval between cleanups. A reader has at least this long to open the file that it got."""
 log = logging.getLogger(__name__)
 
 
@@ -78,6 +82,7 @@ class FileNode:
         self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, overseer)
         self.catalogue = CatalogueClient(peers, self.group)
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
+        self.cache = ReadCache(folder / "cached", fetcher.store, self.holdings.quota_bytes)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)
         self._access = access.FileAccess(peers, self.group, self.catalogue, works_for)
         self._keepers = Keepers(self.group.home, folder / "keepers", journal_disk)
@@ -88,9 +93,10 @@ class FileNode:
         """Load the data that an earlier run left on disk, if there is any. Raises OSError."""
         if self.holdings.folder.exists():
             await self.group.load()
-            self._wake()
+            self.wake()
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Create the folder and start the background tasks, unless that has been done."""
         if self.awake:
             return
         folder = self.holdings.folder
@@ -102,6 +108,13 @@ class FileNode:
         self.overseer.keep(self.group.run)
         self.overseer.keep(self.scrubber.run)
         self.overseer.keep(repair.run, self.group, self.peers)
+        self.overseer.keep(self._tidy)
+
+    async def _tidy(self) -> None:
+        while True:
+            await trio.sleep(TIDY_S)
+            self.holdings.tidy()
+            await self.cache.trim(self.holdings.copies)
 
     def _post(self, peer: PeerId, mail: messages.Mail) -> None:
         # `post` only uses a connection that is already open. The regular status requests to all
@@ -126,16 +139,16 @@ class FileNode:
                     return await self._status(peer, standing, founding=founding)
                 case asked.Found(anyway):
                     if await self.group.found(anyway):
-                        self._wake()
+                        self.wake()
                 case asked.Enlist(history, term):
-                    self._wake()
+                    self.wake()
                     return await self.group.enlist(history, term)
                 case asked.Commit():
                     return await self._commit(peer, request.event)
                 case asked.Query():
                     return await self._query(peer, request)
                 case asked.Hold(contents):
-                    self._wake()
+                    self.wake()
                     return await self.holdings.hold(contents, strict=True)
                 case asked.Release(blobs, at_s):
                     await self.holdings.release(blobs, at_s)
@@ -160,7 +173,7 @@ class FileNode:
         If `peer` claims to lead the catalogue, `leader` describes the replica that `peer` holds.
         """
         if leader is not None:
-            self._wake()
+            self.wake()
             self.group.hear(leader)
             if self.catalogue.leader != peer and (
                 self.catalogue.leader is None or not leader.provisional
@@ -184,6 +197,8 @@ class FileNode:
             self._keepers.last,
             len(self.peers.mesh.connected()),
             self.is_borrowed,
+            self.cache.used_bytes,
+            self.cache.limit_bytes,
         )
 
     async def _commit(self, peer: PeerId, event: Event) -> Outcome:

@@ -86,7 +86,6 @@ class Scrubber:
                         "repaired %d files of grid:// that were damaged on this machine's disk",
                         repaired,
                     )
-            holdings.tidy()
             self._tried_s = {
                 blob: at_s
                 for blob, at_s in self._tried_s.items()

@@ -195,6 +195,8 @@ class FileService:
                 "used_bytes": status.used_bytes,
                 "quota_bytes": status.quota_bytes,
                 "damaged": status.damaged,
+                "cache_bytes": status.cache_bytes,
+                "cache_limit_bytes": status.cache_limit_bytes,
             }
             for peer, status in statuses.items()
         ]

@@ -274,6 +274,13 @@ class BlobStore:
         entry = self._entries.get(blob)
         return entry.size if entry else None
 
+    def links(self, blob: BlobId) -> int:
+        """Return the number of hard links to the blob's file, or 0 if it has no file."""
+        try:
+            return os.stat(self._layout.name(blob)).st_nlink
+        except OSError:
+            return 0
+
     async def intact(self, blob: BlobId, again: bool = False) -> bool:
         """Return whether the blob is in the store and undamaged. A damaged blob is deleted.
 
