@@ -11,6 +11,7 @@ from __future__ import annotations
 from grid.api.session.current import current
 
 GPUS, SETUP, TABLES = "gpus", "setup", "tables"
+LIBRARIES = "libraries"
 """The names of features in `grid.protocol.features`. Users' processes don't import that package."""
 
 

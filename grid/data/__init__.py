@@ -10,7 +10,8 @@ integrations that it uses.
 - `sharing.py` lets the Dask and joblib integrations store a large argument once for many tasks.
 - `hooks.py` and `startup/` register the name "grid" with Dask and joblib.
 - `filesystem.py` is the fsspec filesystem for `grid://` URLs, which name the files that all
-  machines of a grid share. `shared_reader.py` makes those files safe for DuckDB's threads.
+  machines of a grid share. `open_files.py` has the objects through which they are read, and
+  `shared_reader.py` makes those safe for DuckDB's threads.
 
 Many functions and classes here are tasks, or their arguments or results. Stored pickles refer to
 them by module, name and attribute names, so renaming or moving them breaks the jobs of an older

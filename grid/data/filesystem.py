@@ -12,16 +12,16 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import shutil
 import sys
 from datetime import UTC, datetime
 from typing import Any
 
+from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
 from grid.api.remote_files import fs
-from grid.data.shared_reader import SharedReader
+from grid.data.open_files import CachedReader, Reader, ReaderForThreads
 from grid.ipc.patterns import has_magic
 
 
@@ -100,7 +100,15 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     created = modified
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **kwargs: Any) -> Any:
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        autocommit: bool = True,
+        version: tuple[int, str] | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Open a file. `version` is the size and hash of the content that a pickled file had."""
         # If the file exists, fail now, as the built-in `open` does. Another process may still
         # create the file while we are writing, so its existence is checked again when our file is
         # closed.
@@ -108,13 +116,12 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
             raise fs.error(errno.EEXIST, path)
         if mode in ("wb", "xb"):
             return fs.Upload(path, mode == "wb", autocommit)
-        file: Any = fs.open(path, mode)
-        size = file.seek(0, os.SEEK_END)
-        file.seek(0)
-        if "duckdb" in sys.modules:
-            file = SharedReader(file.detach())
-        file.size = size
-        return file
+        if mode != "rb":
+            return fs.open(path, mode)
+        info = fs.Info(path, *version) if version else fs.stat(path)
+        if kwargs.get("cache_type"):
+            return CachedReader(self, info, **kwargs)
+        return (ReaderForThreads if "duckdb" in sys.modules else Reader)(self, info)
 
     def pipe_file(self, path: Any, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
         with self.open(path, "xb" if mode == "create" else "wb") as file:
@@ -123,12 +130,15 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def put_file(
         self, lpath: Any, rpath: Any, callback: Any = None, mode: str = "overwrite", **kwargs: Any
     ) -> None:
+        callback = callback or DEFAULT_CALLBACK
         if not os.path.isdir(lpath):
             with (
                 open(lpath, "rb") as source,
                 self.open(rpath, "xb" if mode == "create" else "wb") as file,
             ):
-                shutil.copyfileobj(source, file)
+                callback.set_size(os.fstat(source.fileno()).st_size)
+                while data := source.read(self.blocksize):
+                    callback.relative_update(file.write(data))
 
     def cp_file(self, path1: Any, path2: Any, **kwargs: Any) -> None:
         if not self.isdir(path1):

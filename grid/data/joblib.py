@@ -14,6 +14,7 @@ The backend runs in the user's script and submits joblib's calls as tasks. It fo
 from __future__ import annotations
 
 import inspect
+import numbers
 import queue
 import threading
 from collections import deque
@@ -23,6 +24,8 @@ from typing import Any
 import joblib
 
 import grid
+from grid.api.needs import LIBRARIES, need
+from grid.api.settings import threads
 from grid.data.sharing import Sharing, load
 
 AHEAD_CALLS = 1024
@@ -46,6 +49,12 @@ def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | No
         return [load(function)(*load(args), **load(kwargs)) for function, args, kwargs in calls]
 
 
+def limited_call(thread_count: int, *batch: Any) -> list[Any]:
+    """Run `joblib_call` while each numerical library uses `thread_count` threads."""
+    with threads.overridden(thread_count):
+        return joblib_call(*batch)
+
+
 def _caller(initializer: Any = None, initargs: tuple[Any, ...] = (), **options: Any) -> Any:
     """Return an object whose `submit` applies these task options and the initializer, if any."""
     calls = grid.options(**options)
@@ -58,11 +67,13 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     """A joblib backend that runs calls on the grid.
 
     At most `n_jobs` calls run at a time. If `n_jobs` is -1 or not given, the whole grid is used.
+    `inner_max_num_threads` replaces the grid's own limit on the threads of numerical libraries.
     `parallel_config` and `Parallel` also accept `initializer`, `initargs` and the arguments of
     `grid.options`.
     """
 
     supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
     default_n_jobs = -1
 
     def __init__(
@@ -98,7 +109,13 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         if n_jobs == -1 and str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs":
             parallel.pre_dispatch = max(AHEAD_CALLS, 4 * count)
         options = self._options | {name: given[name] for name in _OPTIONS if name in given}
-        parallel._backend = own = _Configured(self.nesting_level, **options)
+        if (thread_count := self.inner_max_num_threads) is not None:
+            if not isinstance(thread_count, numbers.Integral) or thread_count < 1:
+                raise ValueError(
+                    f"inner_max_num_threads must be a whole number above 0, not {thread_count!r}"
+                )
+            need(LIBRARIES)
+        parallel._backend = own = _Configured(self.nesting_level, thread_count, **options)
         own._slots, own.limit = self._slots, None if n_jobs == -1 else count
         return count
 
@@ -110,7 +127,7 @@ class _Configured(GridBackend):
     _run: _Run | None = None
 
     def start_call(self) -> None:
-        self._run = _Run(self._calls, self.limit)
+        self._run = _Run(self._calls, self.limit, self.inner_max_num_threads)
 
     def submit(self, func: Any, callback: Callback) -> None:
         if (run := self._run) is not None:
@@ -139,8 +156,9 @@ class _Run:
     to us.
     """
 
-    def __init__(self, calls: Any, limit: int | None) -> None:
+    def __init__(self, calls: Any, limit: int | None, thread_count: int | None) -> None:
         self._calls = calls
+        self._thread_count = thread_count
         self._limit = limit
         self._sharing = Sharing()
         self._lock = threading.RLock()
@@ -173,7 +191,13 @@ class _Run:
             batch, callback = self._waiting.popleft()
             try:
                 calls = [tuple(map(self._sharing.share, call)) for call in batch.items]
-                future = self._calls.submit(joblib_call, calls, batch._backend, batch._n_jobs)
+                args = calls, batch._backend, batch._n_jobs
+                # Without a number of threads, the call is one that peers of every release can run.
+                future = (
+                    self._calls.submit(limited_call, int(self._thread_count), *args)
+                    if self._thread_count
+                    else self._calls.submit(joblib_call, *args)
+                )
             # This may be the callback thread, so pass the error to the script through a future.
             except Exception as error:
                 future = Future()

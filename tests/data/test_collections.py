@@ -60,6 +60,45 @@ def test_name_is_known_whatever_is_imported_first(tmp_path: Path, imports: str) 
     assert python(tmp_path, "-c", imports + BY_NAME, GRID_IN_PROCESS="1") == "[0, 1, 2] 3\n"
 
 
+SETTINGS = """
+import ctypes, os, dask, joblib, numpy
+from grid.platform.processes import loaded_libraries
+from grid.data.dask import settings
+
+def read(name):
+    return dask.delayed(dask.config.get)(name, None).compute()
+
+dask.config.set(scheduler="grid", num_workers=2)
+print(settings.changed())  # The values of this machine's variables would spoil a replay.
+dask.config.set({"array.chunk-size": "1MiB", "unsendable": (n for n in ())})
+with dask.config.set({"my.setting": 5, "my.table": {1: 2}}):
+    print(read("my"), read("array.chunk-size"), read("scheduler"), read("unsendable"))
+print(read("my"))
+
+def threads():
+    numpy.ones(1)
+    blas = ctypes.CDLL(next(path for path in loaded_libraries() if "openblas" in path))
+    return os.environ.get("OMP_NUM_THREADS"), blas.scipy_openblas_get_num_threads64_()
+
+def inner(count):
+    with joblib.parallel_config(backend="grid", inner_max_num_threads=count):
+        return joblib.Parallel(2)([joblib.delayed(threads)()])[0]
+
+before = inner(None)
+print(inner(1), inner(3), inner(None) == before)
+"""
+
+
+def test_settings_reach_tasks_only_while_they_hold(tmp_path: Path) -> None:
+    (tmp_path / "job.py").write_text(SETTINGS)
+    assert python(tmp_path, "job.py", GRID_SLOTS="1", DASK_OF_MACHINE="1").splitlines() == [
+        "{}",
+        "{'setting': 5, 'table': {1: 2}} 1MiB None None",
+        "None",
+        "('1', 1) ('3', 3) True",
+    ]
+
+
 def test_program_with_a_grid_of_its_own_is_not_disturbed(tmp_path: Path) -> None:
     (tmp_path / "grid.py").write_text("raise SystemExit('imported')")
     assert (
@@ -99,7 +138,7 @@ def compute():
         parts = joblib.effective_n_jobs(-1)
         calls = (joblib.delayed(work)(f"joblib{n}", parts, bytes(100_000)) for n in range(20))
         yield list(joblib.Parallel(return_as="generator_unordered")(calls))
-    with dask.config.set(scheduler="grid"):
+    with dask.config.set(scheduler="grid", replayed=True):
         made = [dask.delayed(large)(f"large{n}") for n in range(6)]
         yield dask.compute([dask.delayed(work)(f"pair{n}", made[n - 1], {"next": made[n]}) for n in range(6)])
         yield dask.compute([dask.delayed(work)("equal") for _ in range(6)])

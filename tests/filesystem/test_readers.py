@@ -20,7 +20,8 @@ def test_duckdbs_threads_seek_and_read_in_one_file_without_a_lock(
     from grid.data.filesystem import GridFileSystem
 
     monkeypatch.setitem(sys.modules, "duckdb", sys)
-    monkeypatch.setattr(fs, "open", lambda path, mode: io.BufferedReader(io.BytesIO(b"0123456789")))
+    monkeypatch.setattr(fs, "stat", fs.Info)
+    monkeypatch.setattr(fs.Info, "open", lambda _: io.BufferedReader(io.BytesIO(b"0123456789")))
     with GridFileSystem().open("x") as file, ThreadPoolExecutor(1) as other:
         file.seek(2)
         other.submit(file.seek, 6).result()

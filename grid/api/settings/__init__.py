@@ -10,6 +10,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `loggers.py` reads, sends and applies the configuration of `logging`.
 - `libraries.py` covers the options of numpy, matplotlib and pandas.
 - `switches.py` covers libraries whose setters must not be patched, such as PyTorch and JAX.
+- `threads.py` limits the thread pools of numerical libraries in a worker.
 - `attributes.py` covers the script's assignments to attributes of installed modules.
 - `modules.py` covers changes to the job's own modules. It works independently of `process.py`.
 - `compiled.py` tells `modules.py` when a module in C or Cython has been imported.

@@ -3,6 +3,7 @@
 - `scheduler.py` submits the nodes of a graph as tasks. Read it first.
 - `nodes.py` rewrites a node so that it is the same in every run of the script.
 - `results.py` holds intermediate results and frees their disk space.
+- `settings.py` finds the values in `dask.config` that tasks need.
 - `shuffle.py` replaces Dask's disk shuffle, which only works on one machine.
 """
 

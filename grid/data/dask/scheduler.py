@@ -1,4 +1,4 @@
-"""Runs a Dask graph on the grid. This code runs in the user's script, except for `dask_task`.
+"""Runs a Dask graph on the grid. This code runs in the user's script, except for the tasks.
 
 We reuse `get_async`, the loop behind Dask's local schedulers, and give it a `submit` function that
 starts tasks on the grid instead of in a pool.
@@ -28,6 +28,8 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
+from grid.api.needs import LIBRARIES, need
+from grid.data.dask import settings
 from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results
 from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, is_collection, load, map_values
@@ -60,6 +62,12 @@ def dask_task(number: int, node: Any, inputs: Parts, split: bool) -> Any:
         if split and is_collection(result)
         else _store_if_large(result)
     )
+
+
+def configured_task(changed: Parts, number: int, node: Any, inputs: Parts, split: bool) -> Any:
+    """Run `dask_task` with the script's `changed` settings in `dask.config`."""
+    with settings.applied(load(changed)):
+        return dask_task(number, node, inputs, split)
 
 
 def _store_if_large(value: Any) -> Any:
@@ -105,6 +113,9 @@ class _Run:
         self.results = Results()
         self._calls = calls
         self._sharing = Sharing()
+        self._settings = Parts(map_values(self._sharing.share, settings.changed()))
+        if self._settings.items:
+            need(LIBRARIES)
         self._number = KeyNumbers()
         for key in wanted:
             self._number(key)
@@ -147,8 +158,12 @@ class _Run:
                 future.set_result(sent.value)
             else:
                 inputs = Parts([self._sharing.share(data[name]) for name in number.keys])
-                future = self._calls.submit(
-                    dask_task, self._number(key), sent, inputs, key not in self._read_whole
+                args = self._number(key), sent, inputs, key not in self._read_whole
+                # Without settings, the call is one that peers of every release can run.
+                future = (
+                    self._calls.submit(configured_task, self._settings, *args)
+                    if self._settings.items
+                    else self._calls.submit(dask_task, *args)
                 )
         self.running[future] = None
         return _PoolFuture(key, future, self.running)

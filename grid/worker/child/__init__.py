@@ -16,8 +16,7 @@ Running tasks in a worker:
 
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
-- `seeding.py` seeds random number generators, and `threads.py` limits the thread pools of
-  libraries.
+- `seeding.py` seeds random number generators.
 - `tidy.py` undoes a task's changes to the process, and `open_files.py` flushes the task's files.
 - `separate.py` and `probe.py` are used only by jobs that run with `--verify`.
 """

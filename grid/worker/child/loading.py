@@ -21,9 +21,9 @@ from grid.api.analysis import lost_updates
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, process_state
+from grid.api.settings import threads
 from grid.ipc import wire
 from grid.platform import memory
-from grid.worker.child import threads
 
 SEGMENTS_KEPT: Final = 2
 """The number of partly used segments to cache. The next bundle often needs the remaining arguments

@@ -134,6 +134,32 @@ def test_tasks_read_and_write(peers: tuple[Peer, Peer], how: str) -> None:
     runs(done, f"('a [1].txt', 4) ('big', {len(BIG)})\n{BIG[2_000_000:2_000_004]!r}\n")
 
 
+CACHES = """
+import fsspec, grid, pickle
+fs = fsspec.filesystem("grid")
+for cache in ("blockcache", "filecache", "simplecache"):
+    for _ in range(2):
+        options = {cache: {"cache_storage": cache}}
+        with fsspec.open(f"{cache}::grid://data/in/deep/big", **options) as file:
+            file.seek(2_000_000)
+            print(file.read(4))
+progress = fsspec.Callback()
+fs.put_file("in/a [1].txt", "open", callback=progress)
+files = [fs.open("open"), fs.open("open", cache_type="blockcache", block_size=2)]
+for file in files:
+    file.read(1)
+fs.pipe("open", b"replaced")
+print(progress.value, *(pickle.loads(pickle.dumps(file)).read() for file in files))
+print(*grid.map(lambda file: file.read(), files))
+"""
+
+
+def test_caches_of_fsspec_and_pickled_files(peers: tuple[Peer, Peer]) -> None:
+    rest = b"ne\n"
+    wanted = f"{BIG[2_000_000:2_000_004]!r}\n" * 6 + f"4 {rest!r} {rest!r}\n{rest!r} {rest!r}\n"
+    runs(python(peers[0], CACHES), wanted)
+
+
 LIBRARIES = """
 import dask.dataframe as dd, duckdb, fsspec, pandas as pd, polars as pl, pyarrow.dataset as ds, pyarrow.parquet as pq
 fs = fsspec.filesystem("grid")

@@ -7,15 +7,16 @@ loaded. This module sets those variables with `putenv`. C code and subprocesses 
 but `os.environ` still shows only the script's variables. A library that is already loaded is
 configured through a function call instead.
 
-A variable that the user has set is never overridden.
+A variable that the user has set is overridden only on request, by `overridden`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from grid.platform.processes import loaded_libraries
@@ -84,17 +85,59 @@ def limit(count: int) -> None:
             _ours[name] = count
             _putenv(name, str(count))
     if changed and any(module in sys.modules for module in LOADERS):
-        _limit_loaded_libraries(count)
+        _limit_loaded_libraries(_ours)
     for module, name in MODULES.items():
         if name in _ours and hasattr(sys.modules.get(module), "set_num_threads"):
             sys.modules[module].set_num_threads(count)
 
 
-def _limit_loaded_libraries(count: int) -> None:
+@contextlib.contextmanager
+def overridden(count: int) -> Iterator[None]:
+    """Let each numerical library use `count` threads in the block, whatever the environment says.
+
+    As in joblib's own workers, the variables are visible in `os.environ`.
+    """
+    names = (OMP, *FOLLOWERS, *OTHERS)
+    before = {name: os.environ.get(name) for name in names}
+    # numba refuses to compile if its variable changes after it has started its threads.
+    del before["NUMBA_NUM_THREADS"]
+    os.environ.update(dict.fromkeys(before, str(count)))
+    try:
+        _limit_running(dict.fromkeys(names, count))
+        yield
+    finally:
+        for name, value in before.items():
+            if value is not None:
+                os.environ[name] = value
+            else:
+                os.environ.pop(name, None)
+                if name in _ours:
+                    _putenv(name, str(_ours[name]))
+        _limit_running({name: _ours.get(name) or _from_environment(name) for name in names})
+
+
+def _from_environment(name: str) -> int:
+    """Return the number of threads that a library with the variable `name` would start with."""
+    value = os.environ.get(name) or os.environ.get(OMP, "")
+    return (value.isdecimal() and int(value)) or os.cpu_count() or 1
+
+
+def _limit_running(counts: dict[str, int]) -> None:
+    """Apply the number that `counts` has for each variable to the libraries that are loaded."""
+    if any(module in sys.modules for module in LOADERS):
+        _limit_loaded_libraries(counts)
+    for module, name in MODULES.items():
+        if hasattr(sys.modules.get(module), "set_num_threads"):
+            # numba refuses more threads than it has started, which is still within the limit.
+            with contextlib.suppress(ValueError):
+                sys.modules[module].set_num_threads(counts[name])
+
+
+def _limit_loaded_libraries(counts: dict[str, int]) -> None:
     for path in loaded_libraries():
         for part, (name, functions) in LOADED.items():
-            if part in os.path.basename(path) and name in _ours:
+            if part in os.path.basename(path) and name in counts:
                 library: Any = ctypes.CDLL(path)
                 for function in functions:
                     if hasattr(library, function):
-                        getattr(library, function)(count)
+                        getattr(library, function)(counts[name])
