@@ -100,10 +100,12 @@ def sql(
 
     The query runs on the grid, or on this machine if it has not joined a grid.
     """
+    has_stdin = query != "-"
     query, output = query_text(query), None if output == "-" else output
     chosen = "explain" if explain else _format(form, output)
     with termination_raises(), contextlib.ExitStack() as stack:
-        status = run(query, Tables(query, table or [], stack), chosen, output, memory, partitions)
+        tables = Tables(query, table or [], stack, has_stdin=has_stdin)
+        status = run(query, tables, chosen, output, memory, partitions)
     raise typer.Exit(status)
 
 

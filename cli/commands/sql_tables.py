@@ -10,7 +10,10 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
+import shutil
 import sqlite3
+import stat
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,12 +24,16 @@ from cli.display.console import console
 from cli.errors import FAILED, UsageError
 from grid.api.remote_files import fs
 from grid.data.sql import REQUIREMENTS, errors, text
+from grid.data.sql.files.listing import TYPED
 from grid.data.sql.sources import libpq, places, urls, views
 from grid.data.sql.sources.places import Place
 from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
+
+STDIN = ("-", "/dev/stdin", "/dev/fd/0")
+"""The paths that name the command's standard input."""
 
 
 class Tables:
@@ -35,13 +42,21 @@ class Tables:
     `given` holds the values of `--table`. Temporary resources, such as a copy of a SQLite file, are
     released when `stack` closes. `lasting` is true if the query is being saved as a view. A
     password in the shell's environment is then ignored, because it would not be available when the
-    view is used.
+    view is used. `has_stdin` is false if the query itself was read from standard input.
     """
 
     def __init__(
-        self, query: str, given: list[str], stack: contextlib.ExitStack, lasting: bool = False
+        self,
+        query: str,
+        given: list[str],
+        stack: contextlib.ExitStack,
+        lasting: bool = False,
+        has_stdin: bool = True,
     ) -> None:
         self._query, self._stack, self._lasting = query, stack, lasting
+        self._has_stdin = has_stdin
+        self._piped: dict[str, str] = {}
+        """The path of the copy of each pipe, which can be read only once."""
         self._lent: dict[str, str] = {}
         """The name of the temporary secret for each credential from the environment."""
         self.files: list[str] = []
@@ -75,7 +90,10 @@ class Tables:
         return {name: list(map(str, each)) for name, each in self.places.items()}
 
     def _place(self, given: str) -> Place:
-        place = places.parse(os.path.expanduser(given))
+        given = os.path.expanduser(given)
+        if _is_piped(given):
+            return Place("files", self._copy_of_pipe(STDIN[0] if given in STDIN else given))
+        place = places.parse(given)
         if place.kind == "postgresql":
             return self._postgres(place)
         if place.is_remote:
@@ -86,10 +104,40 @@ class Tables:
         if fs.is_url(place.path):
             return place
         path = _absolute(place.path, self._query)
+        # A view outlasts the working folder, whose name matters only if it looks like a partition.
+        if place.kind == "files" and (not self._lasting or "=" in os.getcwd()):
+            path = _marked(path, place.path)
         if place.kind == "sqlite" and (home_folder() / "membership").exists():
             path = self._backup(path)
         self.files.append(path)
         return replace(place, path=path)
+
+    def _copy_of_pipe(self, pipe: str) -> str:
+        """Save all that comes through `pipe` in a temporary file, and return the file's path."""
+        is_stdin = pipe in STDIN
+        if self._lasting:
+            raise UsageError("a view can't read piped input", "save the input to a file first")
+        if is_stdin and not self._has_stdin:
+            raise UsageError(
+                "the query and a table can't both come from stdin",
+                "give the query as an argument, or in a .sql file",
+            )
+        if is_stdin and (sys.stdin is None or sys.stdin.isatty()):
+            raise UsageError(
+                "the query reads stdin, but nothing is piped into it",
+                "cat FILE | grid sql \"FROM '-'\"",
+            )
+        if pipe not in self._piped:
+            folder = self._stack.enter_context(TemporaryFolder())
+            name = "stdin" if is_stdin else os.path.basename(pipe).lstrip(".")
+            path = self._piped[pipe] = f"{folder}{TYPED}{name}"
+            with (
+                contextlib.nullcontext(sys.stdin.buffer) if is_stdin else open(pipe, "rb") as data,
+                open(path, "wb") as copy,
+            ):
+                shutil.copyfileobj(data, copy)
+            self.files.append(path)
+        return self._piped[pipe]
 
     def _postgres(self, place: Place) -> Place:
         options = {"machine": secrets.machine(), **libpq.completed(place).options}
@@ -149,6 +197,22 @@ def _used(query: str, given: list[str]) -> dict[str, list[str]]:
     return {name: tables.get(name, [name]) for name in text.tables(query, tables)}
 
 
+def _is_piped(path: str) -> bool:
+    """Return whether `path` is a pipe, or a file descriptor that only this process has."""
+    try:
+        return path in STDIN or stat.S_ISFIFO(os.stat(path).st_mode) or path.startswith("/dev/fd/")
+    except (OSError, ValueError):
+        return False
+
+
+def _marked(absolute: str, given: str) -> str:
+    """Return `absolute` in a form that shows where the relative path `given` begins."""
+    if os.path.isabs(given):
+        return absolute
+    here = os.getcwd() if os.path.exists(absolute) else glob.escape(os.getcwd())
+    return here.rstrip("/") + TYPED + os.path.normpath(given)
+
+
 def _absolute(place: str, query: str) -> str:
     """Return the absolute form of a local path or pattern. Exit with an error if no file
     matches.
@@ -164,7 +228,7 @@ def _absolute(place: str, query: str) -> str:
     except PackError as error:
         raise UsageError(error.message, error.hint) from None
     for note in notes:
-        console.say(note, "yellow")
+        console.say(f"warning: {note}", "yellow")
     if not count:
         console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
         raise typer.Exit(FAILED)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import datetime
 import json
 import struct
+import uuid
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
@@ -165,6 +166,29 @@ def test_iceberg_partitions_renames_deletes_and_snapshots(iceberg: Any) -> None:
     for place in ("moved?snapshot=0", "moved?as_of=2001-01-01"):
         with pytest.raises(grid.SqlError, match="no such snapshot"):
             everything(place)
+
+
+def test_spark_timestamps_and_uuids_in_lake_tables(iceberg: Any, here: Path) -> None:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+    from pyiceberg.types import TimestampType, UUIDType
+
+    far, key = datetime.datetime(9999, 12, 31), uuid.UUID(int=255)
+
+    def as_spark_writes(folder: str) -> None:
+        (path,) = Path(folder).glob("*.parquet")
+        options = {"use_deprecated_int96_timestamps": True, "store_schema": False}
+        pq.write_table(pq.read_table(path), path, **options)
+
+    write_delta({"id": [1], "t": pa.array([far], pa.timestamp("us", "UTC"))})
+    as_spark_writes("lake")
+    assert everything("lake") == [(1, far.replace(tzinfo=datetime.UTC))]
+    iceberg.update_schema().add_column("t", TimestampType()).add_column("u", UUIDType()).commit()
+    append(iceberg, (1, "a", "x", far, key.bytes))
+    as_spark_writes("db/t/data")
+    assert everything("db/t") == [(1, "a", "x", far, str(key))]
+    iceberg.update_schema().rename_column("t", "until").commit()
+    assert everything("db/t") == [(1, "a", "x", far, str(key))]
 
 
 def test_iceberg_position_deletes_count_and_equality_deletes_are_refused(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import gzip
 import io
 import lzma
+import os
 import pickle
 import tarfile
 import zipfile
@@ -15,6 +17,8 @@ from typing import Any
 import pytest
 
 import grid
+from cli.commands.sql_tables import Tables
+from cli.errors import UsageError
 from grid.data.sql import tables
 from grid.data.sql.files import listing, partitions
 from grid.data.sql.table import Reader
@@ -139,3 +143,28 @@ def test_compression_is_recognised_whatever_the_suffix(monkeypatch: pytest.Monke
     assert rows("SELECT sum(orcid) FROM 't'") == [(3,)]
     write("pandas.parquet.gz", {"n": [1]})
     assert rows("FROM 'pandas.parquet.gz'") == [(1,)]
+
+
+def test_command_ignores_the_name_of_the_working_folder(
+    here: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write("[a]/env=prod/a.csv", "env\ntest\n")
+    monkeypatch.chdir("[a]/env=prod")
+    for place in (".", "*.csv", "a.csv"):
+        with contextlib.ExitStack() as stack:
+            (text,) = Tables("FROM t", [f"t={place}"], stack).texts["t"]
+        assert rows("FROM t", t=text) == [("test",)]
+
+
+def test_pipes_are_tables(monkeypatch: pytest.MonkeyPatch) -> None:
+    write("a.parquet", {"n": [2]})
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(Path("a.parquet").read_bytes())))
+    reading, writing = os.pipe()
+    os.write(writing, gzip.compress(b"n\n3\n"))
+    os.close(writing)
+    query = f"SELECT * FROM a, '/dev/stdin', '/dev/fd/{reading}'"
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.close, reading)
+        assert rows(query, **Tables(query, ["a=-"], stack).texts) == [(2, 2, 3)]
+        with pytest.raises(UsageError, match="can't both come from stdin"):
+            Tables(query, [], stack, has_stdin=False)

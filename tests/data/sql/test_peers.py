@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.data import tpch
+from tests.data.sql.test_parquet import FAR, SPARK
+from tests.data.sql.test_tables import write
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, runs, until
 from tests.e2e.survival import jobs
@@ -63,6 +65,20 @@ def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     runs(
         peer("sql", query, "--table", "items=items.json", within_s=INSTALL_S),
         "year,name,sum(Price)\n2023,tea,25\n2024,tea,26\n",
+    )
+
+
+def test_piped_input_and_spark_files_on_a_grid(three_peers: ThreePeers) -> None:
+    import duckdb
+
+    peer = three_peers.whole()[0]
+    key = "0b1e2c3d-1111-4222-8333-444455556666"
+    write(str(peer.folder / "t/k=1/_a.parquet"), {"u": [key], "t": [FAR]}, **SPARK)
+    duckdb.connect().sql(f"COPY (SELECT '{key}'::UUID U) TO '{peer.folder}/t/k=1/license.parquet'")
+    query = "SELECT k, t FROM 't/*/*.parquet' JOIN '-' USING (u) ORDER BY t"
+    runs(
+        peer("sql", query, "--partitions", "3", stdin=f'{{"u": "{key}"}}', within_s=INSTALL_S),
+        "k,t\n1,9999-12-31 00:00:00\n1,\n",
     )
 
 

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import os
 import re
+from pathlib import Path
 from typing import Any
 
 import grid
+from grid.data.sql import formats
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
@@ -26,18 +28,19 @@ def snapshot(place: Place, files: Files) -> Table:
 
     This function runs in the script. Raises SqlError if the table can't be read.
     """
-    schema, direct, others = grid.submit(read_iceberg_metadata, place, files).result()
+    schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()
     rewritten = [grid.submit(rewrite_iceberg_file, place, *arguments) for arguments in others]
     return Table([*direct, *(future.result() for future in rewritten)], schema)
 
 
 def read_iceberg_metadata(
-    place: Place, files: Files
+    place: Place, files: Files, marks_uuids: bool = False
 ) -> tuple[Any, list[grid.File], list[tuple[Any, ...]]]:
     """Read the table's metadata. This function runs as a task.
 
     Return the table's Arrow schema, the files that can be queried as they are, and the arguments of
-    `rewrite_iceberg_file` for each remaining file.
+    `rewrite_iceberg_file` for each remaining file. The schema tells UUIDs from other bytes only
+    with `marks_uuids`, which the scripts of earlier releases don't pass.
     """
     with reading(place):
         from pyiceberg.serializers import FromInputFile
@@ -68,7 +71,7 @@ def read_iceberg_metadata(
                 others.append(
                     (needed, grid.put((short, columns, task.file, list(task.delete_files))))
                 )
-        schema = _arrow(columns)
+        schema = _arrow(columns, marks_uuids)
         return schema, direct if direct or others else [store(schema, [])], others
 
 
@@ -80,12 +83,15 @@ def rewrite_iceberg_file(
     This function runs as a task. `work` has the table's metadata, its columns, the data file and
     the delete files that apply to it.
     """
-    with reading(place):
+    with reading(place) as folder:
         from pyiceberg.expressions import AlwaysTrue
         from pyiceberg.io.pyarrow import ArrowScan
         from pyiceberg.table import FileScanTask
 
         metadata, columns, data, deletes = work
+        if data.file_format.name == "PARQUET":
+            path = _within(data.file_path, metadata.location)
+            files = {**files, path: _without_int96(files[path], folder)}
         scan = ArrowScan(metadata, _io(files, metadata.location), columns, AlwaysTrue())
         schema = _arrow(columns)
         return store(
@@ -95,6 +101,24 @@ def rewrite_iceberg_file(
                 for batch in scan.to_record_batches([FileScanTask(data, set(deletes))])
             ),
         )
+
+
+def _without_int96(file: grid.File, folder: Path) -> grid.File:
+    """Return `file`, or a copy in `folder` in which Spark's INT96 timestamps are ordinary ones.
+
+    PyIceberg would read them as nanoseconds, which wrap around in the year 2262.
+    """
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    source = pq.ParquetFile(os.fspath(file), coerce_int96_timestamp_unit="us")
+    if all(column.physical_type != "INT96" for column in source.schema):
+        return file
+    copy = folder / "data.parquet"
+    formats.write_parquet(
+        pa.RecordBatchReader.from_batches(source.schema_arrow, source.iter_batches()), copy
+    )
+    return grid.File(str(copy), copy.stat().st_size)
 
 
 def _current(files: Files) -> str:
@@ -165,7 +189,7 @@ def _is_read_by_name(metadata: Any) -> bool:
     )
 
 
-def _arrow(columns: Any) -> Any:
+def _arrow(columns: Any, marks_uuids: bool = False) -> Any:
     """Convert an Iceberg schema to an Arrow schema with the ordinary string and binary types."""
     import pyarrow as pa
     from pyiceberg.io.pyarrow import schema_to_pyarrow
@@ -173,7 +197,7 @@ def _arrow(columns: Any) -> Any:
     usual = {
         pa.large_string(): pa.string(),
         pa.large_binary(): pa.binary(),
-        pa.uuid(): pa.binary(16),
+        pa.uuid(): pa.uuid() if marks_uuids else pa.binary(16),
     }
     return pa.schema(
         (each.name, usual.get(each.type, each.type))
