@@ -116,7 +116,7 @@ def _list(kept: Views) -> None:
 
 def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
     """Check the query and save it as the view `name`, replacing any earlier definition."""
-    if text.tokens(query)[0].key in ("explain", "describe", "show"):
+    if text.first_word(query) in ("explain", "describe", "desc", "show"):
         raise UsageError("only a SELECT can be a view")
     home = Home.open(create=True)
     with termination_raises(), contextlib.ExitStack() as stack:

@@ -14,9 +14,9 @@ first:
 4. The user gets a `Result` (`result.py`), which can be written in several formats (`formats.py`,
    `workbook.py`).
 
-`engine/` sets DataFusion up inside a task, `text.py` examines the query's text, `errors.py` rewords
-DataFusion's errors, `progress.py` shows a progress bar, and `command.py` is the script behind the
-command `grid sql`.
+`engine/` sets DataFusion up inside a task, `language/` translates the query into its dialect,
+`text.py` finds the query's tables, `errors.py` rewords DataFusion's errors, `progress.py` shows a
+progress bar, and `command.py` is the script behind the command `grid sql`.
 
 Only tasks import DataFusion. The command line imports several of these modules, and must work
 without DataFusion and pyarrow. Those two packages are therefore imported only inside functions.

@@ -11,7 +11,6 @@ import difflib
 import re
 
 from grid.api.errors import GridError
-from grid.data.sql.text import tokens
 
 CONTEXT_CHARS = 50
 """The number of characters of a long line that are shown on each side of the underlined word."""
@@ -45,8 +44,8 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
 
 def at_word(message: str, text: str, word: str) -> SqlError:
     """Return an error that underlines the first `word` in the query `text`, if there is one."""
-    token = next((token for token in tokens(text) if token.value.lower() == word.lower()), None)
-    return SqlError(message) if token is None else at(message, text, token.start, token.end)
+    found = re.search(rf"""(?i)(?<!\w)(['"`]?){re.escape(word)}\1(?!\w)""", text)
+    return at(message, text, *found.span()) if found and word else SqlError(message)
 
 
 def explained(error: BaseException, text: str) -> SqlError:
@@ -62,7 +61,7 @@ def explained(error: BaseException, text: str) -> SqlError:
                 + int(found[3])
                 - 1
             )
-        end = next((token.end for token in tokens(text) if token.start == start), start)
+        end = start + len(re.split(r"\W", text[start:], maxsplit=1)[0])
         words = (
             found[1]
             .replace("Expected:", "expected")
@@ -76,14 +75,9 @@ def explained(error: BaseException, text: str) -> SqlError:
             name.strip('"')
             for name in re.findall(rf"({_NAME})(?:, |\.$)", said.partition("Valid fields are ")[2])
         ]
-        return at_word(
-            f"no column is named {found[1]}{_advice(word, list(dict.fromkeys(valid)))}", text, word
-        )
+        return at_word(no_column(found[1], word, valid), text, word)
     if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
-        how = f"Write a path in quotes, FROM '{found[1]}'"
-        if found[1].isidentifier():
-            how += f", or give it with --table {found[1]}=PATH (in a script: {found[1]}=PATH)"
-        return at_word(f"no table is named {found[1]}. {how}", text, found[1].partition(".")[0])
+        return at_word(no_table(found[1]), text, found[1].partition(".")[0])
     if found := re.search(r"Function '(\w+)' (?:requires|expects) .*? but received String", said):
         how = (
             "Convert the text with try_cast(x AS DOUBLE). "
@@ -112,6 +106,19 @@ def explained(error: BaseException, text: str) -> SqlError:
     ):
         return at_word(said, text, found[1] or found[2] or found[3])
     return SqlError(said)
+
+
+def no_table(name: str) -> str:
+    """Return the message for an unknown table."""
+    how = f"Write a path in quotes, FROM '{name}'"
+    if name.isidentifier():
+        how += f", or give it with --table {name}=PATH (in a script: {name}=PATH)"
+    return f"no table is named {name}. {how}"
+
+
+def no_column(name: str, word: str, columns: list[str]) -> str:
+    """Return the message for the unknown column `name`, whose last part is `word`."""
+    return f"no column is named {name}{_advice(word, [*filter(None, dict.fromkeys(columns))])}"
 
 
 def _advice(word: str, columns: list[str]) -> str:

@@ -31,7 +31,6 @@ from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,
     REQUIREMENTS,
-    errors,
     progress,
     runtime_filters,
     tasks,
@@ -46,7 +45,7 @@ from grid.data.sql.sources.gather import gather
 from grid.data.sql.sources.remote.objects import tags_of
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
-from grid.data.sql.text import tokens
+from grid.data.sql.text import is_parsed, tokens
 
 THREADS_BYTES_MAX = 1 << 30
 """If the script uses only this machine, a query with at most this much Parquet input runs in one
@@ -151,31 +150,19 @@ def _check_installed() -> None:
 
 
 def _check_supported(text: str) -> None:
-    """Raise SqlError for syntax that DataFusion accepts but answers incorrectly."""
-    for token, following in itertools.pairwise(tokens(text)):
-        if token.key in ("except", "intersect") and following.key == "all":
-            how = "Leave out ALL, or number equal rows with row_number() first"
-            raise errors.at(
-                f"{token.key.upper()} ALL is not supported. {how}", text, token.start, following.end
-            )
-        if (token.key, following.key) == ("show", "tables") and not text[: token.start].strip():
-            raise SqlError(
-                "SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view"
-            )
-        # DataFusion would read 1_000 as `1 AS _000`.
-        if (
-            token.kind == "number"
-            and following.start == token.end
-            and following.key.startswith("_")
-        ):
-            raise errors.at("a number can't have underscores", text, token.start, following.end)
-        if token.key == "tablesample":
-            raise errors.at(
-                "TABLESAMPLE is not supported. Write WHERE random() < 0.1",
-                text,
-                token.start,
-                token.end,
-            )
+    """Raise SqlError for a statement that is no query."""
+    if is_parsed(text):
+        return
+    words = [token.key for token in tokens(text)]
+    if words[:2] == ["show", "tables"]:
+        raise SqlError(
+            "SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view"
+        )
+    if words[:1] in (["copy"], ["create"], ["insert"]):
+        raise SqlError(
+            f"{words[0].upper()} is not supported. To save a result, run the SELECT alone with "
+            "-o FILE (in a script: result.write(FILE)). To give a query a name, use grid view"
+        )
 
 
 def _partitions() -> int:

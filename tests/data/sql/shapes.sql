@@ -103,3 +103,12 @@ SELECT x.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN (SELECT b.s, a.v, count
 WITH g AS (SELECT id, sum(v) n FROM a GROUP BY id) SELECT g.id, n FROM (SELECT * FROM b WHERE v < 3) x JOIN g ON x.id = g.id UNION ALL SELECT * FROM g
 SELECT id FROM a WHERE v BETWEEN 1 AND 7 AND NOT k IS DISTINCT FROM v + 1 AND id > 3 OR s IS NOT DISTINCT FROM NULL AND v = 2
 SELECT id, (k > 2) IS DISTINCT FROM CASE WHEN k IS DISTINCT FROM 1 OR v = 1 THEN true END AND v > 4 AS x FROM a
+SELECT a.id, b.v FROM a LEFT JOIN b ON a.k = b.k AND b.v IN (1) ORDER BY 2, 1
+SELECT b.v, b.s, count(*) FROM a LEFT JOIN b ON a.k = b.k AND b.v BETWEEN 1 AND 1 GROUP BY 1, 2
+WITH j AS (SELECT a.id, c FROM a LEFT JOIN (SELECT k, 'x' c FROM b) x ON a.k = x.k) SELECT * FROM j ORDER BY c, id
+SELECT id FROM a WHERE EXISTS (SELECT count(*) FROM b WHERE b.k = a.k)
+SELECT id FROM a WHERE 0 IN (SELECT count(*) FROM b WHERE b.k = a.k)
+SELECT id FROM a WHERE NOT (k IN (1, 2) AND k IN (3, 4))
+SELECT id FROM a WHERE k NOT IN (1, 2, 5, 7) OR k NOT IN (3, 4, 8, 9)
+SELECT a.id FROM a JOIN b ON a.k = b.k ORDER BY b.id DESC, -a.id LIMIT 20
+SELECT k, a.id, b.id, c.id FROM a FULL JOIN b USING (k) FULL JOIN b c USING (k) WHERE k > 8

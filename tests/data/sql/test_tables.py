@@ -259,7 +259,6 @@ def test_formats_keep_values() -> None:
         ("SHOW TABLES", "", "grid view"),
         ("SELECT 1 FROM 'b*.csv'", "'b*.csv'", "no file matches 'b*.csv'"),
         ("SELECT sum(item) FROM 'a.csv'", "sum", "can't take text"),
-        ("SELECT 1_000", "1_000", "underscores"),
         ("SELECT 1 EXCEPT ALL SELECT 1", "EXCEPT ALL", "not supported"),
         ("SELECT 1 / (price - 1) FROM 'a.csv'", "", "Divide by zero"),
         ("SELECT * FROM 'ragged.csv'", "", "can't read ragged.csv"),

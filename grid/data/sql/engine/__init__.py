@@ -5,5 +5,4 @@
 - `resources.py` decides how much memory and how many threads DataFusion gets.
 - `local.py` provides a scratch folder and local copies of Parquet files.
 - `footers.py` interprets the statistics in those files.
-- `rewrites.py` rewrites queries that DataFusion would answer incorrectly.
 """

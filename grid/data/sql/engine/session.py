@@ -13,20 +13,14 @@ from typing import Any
 
 from grid.api.errors import GridError
 from grid.data.sql import errors, text
-from grid.data.sql.engine import rewrites
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
+from grid.data.sql.language import PARSER_SETTINGS
 from grid.data.sql.table import Table
 
 SETTINGS = {
-    # Names are taken literally, because `text.prepared` has already corrected their case.
-    "sql_parser.enable_ident_normalization": False,
-    "sql_parser.default_null_ordering": "nulls_last",
-    "sql_parser.enable_subquery_sort_elimination": False,
-    "sql_parser.recursion_limit": 200,
-    # Avoid Arrow's string view types. A view points into a large shared buffer, and even a few
-    # views would cause the whole buffer to be written to the files that tasks exchange.
-    "sql_parser.map_string_types_to_utf8view": False,
+    **PARSER_SETTINGS,
+    # Scans don't use Arrow's string view types either.
     "execution.parquet.schema_force_view_types": False,
     # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
@@ -117,34 +111,29 @@ def explaining(query: str) -> Iterator[None]:
 
 
 def frame_of(
-    session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] = ()
+    session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] | None = None
 ) -> Any:
-    """Parse `query`, apply our corrections, and return it as a DataFusion `DataFrame`.
+    """Translate `query` into DataFusion's dialect, and return it as a `DataFrame`.
 
-    The `tables` must have been registered. `huge` names the columns whose sums may overflow.
-    Statements that write data or change the session are rejected.
+    The `tables` must have been registered. `huge` names the columns whose sums may overflow, and is
+    None if the frame won't be run. Statements that write data or change the session are rejected.
     """
     from datafusion import SQLOptions
 
-    tables = {name: table for name, table in tables.items() if not table.hidden}
-    columns = [
-        name for table in tables for name in _names(session.table(text.quoted(table)).schema())
-    ]
+    from grid.data.sql.language.translate import translate
+
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
-    prepared = rewrites.bracketed(text.prepared(query, [*columns, *tables]))
-    frame = session.sql(prepared, options)
-    corrected = rewrites.corrected(prepared, frame, lambda other: session.sql(other, options), huge)
-    return frame if corrected == prepared else session.sql(corrected, options)
+
+    def plan(sql: str) -> Any:
+        return session.sql(sql, options)
+
+    shown = [name for name, table in tables.items() if not table.hidden]
+    return plan(translate(query, shown, plan, huge))
 
 
-def _names(fields: Any) -> Iterator[str]:
-    """Yield the names of Arrow `fields`, including those of nested fields."""
-    for field in fields:
-        yield field.name
-        yield from _names(map(field.type.field, range(field.type.num_fields)))
-
-
-def register_views(session: Any, tables: Mapping[str, Table], huge: Collection[str] = ()) -> None:
+def register_views(
+    session: Any, tables: Mapping[str, Table], huge: Collection[str] | None = None
+) -> None:
     """Register the views among `tables`. All other tables must already be registered.
 
     One table name can refer to different data in the query and in each view. Each view is therefore

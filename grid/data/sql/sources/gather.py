@@ -42,7 +42,7 @@ from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.remote import objects
 from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
-from grid.data.sql.table import Table
+from grid.data.sql.table import Reader, Table
 from grid.data.sql.tables import resolve, shared
 from grid.ipc.control_client import NoPeer
 
@@ -65,12 +65,10 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     tables: dict[str, Table] = {}
     asked: dict[str, databases.Described] = {}
 
-    def add(key: str, name: str, source: Any, within: str) -> None:
-        """Add `source` to `tables` under `key`. In the SQL text `within`, the table is named
-        `name`.
-        """
+    def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
+        """Add `source` to `tables` under `key`. The query `within` calls it `name`."""
         try:
-            found = _open(name, source, within, is_own=key == name)
+            found = _open(name, source, reader, within, is_own)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
         if isinstance(found, Postgres | Sqlite):
@@ -82,12 +80,12 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         tables[key] = replace(
             found,
             files=[file.part() for file in found.files],
-            hidden=key != name,
+            hidden=not is_own,
             is_rewritable=True,
         )
 
-    for name in text.tables(query, given):
-        add(name, name, given.get(name, name), query)
+    for key, (name, source, reader) in _named(query, given).items():
+        add(key, name, source, reader, query, is_own=True)
     names = views.named(query, given)
     used = _call(read_views, names) if names else {}
     # A view's tables get keys of the form "TABLE of VIEW". A view that the query uses only
@@ -96,9 +94,10 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
     keys = {name: name if name in names else f"view {name}" for name in used}
     for name, view in used.items():
         scope = {other: keys[other] for other in view.uses if other in keys}
-        for table, source in view.tables.items():
-            scope[table] = f"{table} of {name}"
-            add(scope[table], table, source[0] if len(source) == 1 else source, view.query)
+        stored = {key: each[0] if len(each) == 1 else each for key, each in view.tables.items()}
+        for key, (table, source, reader) in _named(view.query, stored).items():
+            scope[key] = f"{key} of {name}"
+            add(scope[key], table, source, reader, view.query, is_own=False)
         tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
     if asked:
         tags = objects.tags_of(file for table in tables.values() for file in table.files)
@@ -116,6 +115,22 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
                 tables[key], files=files or tables[key].files, asked=statement.text
             )
     return tables
+
+
+def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Reader]]:
+    """Return the name, source and reader of each table of `query`, by the key that it needs.
+
+    `given` has the user's named tables. It may also say where the query's paths really are.
+    """
+    found = {name: (name, given[name], Reader()) for name in text.used(query, given)}
+    for key, paths, reader in text.sources(query):
+        sources = [given.get(path, path) for path in paths]
+        if len(sources) > 1:
+            sources = [
+                [one for each in sources for one in (each if isinstance(each, list) else [each])]
+            ]
+        found[key] = ", ".join(paths), sources[0], reader
+    return found
 
 
 def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
@@ -140,19 +155,21 @@ def read_views(names: list[str]) -> dict[str, views.View]:
         ) from None
 
 
-def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases.Database:
+def _open(
+    name: str, source: Any, reader: Reader, query: str, is_own: bool
+) -> Table | databases.Database:
     """Return the `Table` for `source`, or a `Database` if it names a database's table.
 
     `is_own` is true for a table of the user's query, and false for a table of a view.
     """
     texts = source if isinstance(source, list | tuple) else [source]
     if any(isinstance(each, str) and urls.kind_of(each) for each in texts):
-        return _open_remote(name, texts, query, is_own)
+        return _open_remote(name, texts, reader, query, is_own)
     if isinstance(source, grid.File) or not isinstance(source, str | os.PathLike):
-        return resolve(name, source, query)
+        return resolve(name, source, query, reader)
     place = places.parse(os.path.expanduser(source), lambda pattern: bool(_matching(pattern)[1]))
     if place.kind == "files":
-        return resolve(name, source, query)
+        return resolve(name, source, query, reader)
     access.check_package(place.kind, name)
     if place.kind == "postgresql":
         # Without a grid, tasks have this process's variables. `grid sql` sets the option `machine`,
@@ -179,7 +196,9 @@ def _open(name: str, source: Any, query: str, is_own: bool) -> Table | databases
     )
 
 
-def _open_remote(name: str, texts: Sequence[Any], query: str, is_own: bool) -> Table:
+def _open_remote(
+    name: str, texts: Sequence[Any], reader: Reader, query: str, is_own: bool
+) -> Table:
     """Return the table that consists of the S3 or web URLs in `texts`."""
     if not all(isinstance(each, str) and urls.kind_of(each) for each in texts):
         raise SqlError(f"{name} has both URLs and other files. Use two names and UNION ALL")
@@ -191,7 +210,7 @@ def _open_remote(name: str, texts: Sequence[Any], query: str, is_own: bool) -> T
         # As for a database, a misspelt name must not make the query wait forever.
         if "secret" in place.options and is_own and not current().setup.is_remote:
             access.secret(place.options["secret"], place.path)
-    return _call(open_table, name, given, query, None, tags=objects.tags(*given))
+    return _call(open_table, name, given, query, reader, tags=objects.tags(*given))
 
 
 def _matching(pattern: str) -> tuple[str, list[grid.File]]:

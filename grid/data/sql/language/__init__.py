@@ -1,0 +1,30 @@
+"""Translates a user's SQL into the SQL that DataFusion, the query engine, answers correctly.
+
+Users type what they know from DuckDB, Spark and PostgreSQL. DataFusion lacks some of that, treats
+names as case-sensitive, and answers a few valid queries wrongly. `translate.py` therefore takes a
+query through these steps, and is the place to start reading:
+
+1. `parsing.py` turns the text into a syntax tree, with the sqlglot dialect in `dialect.py`.
+2. `names.py` decides which table and column each name refers to, with the help of `scopes.py`.
+3. Rules replace parts of the tree. `functions/` supplies the functions that DataFusion lacks,
+   `operators.py` corrects arithmetic and comparisons, and `workarounds.py` and `outer_joins.py`
+   avoid the bugs of DataFusion's optimizer. `rules.py` applies them, and a rule learns
+   the type of an expression from `engine.py`.
+4. `dialect.py` writes the tree as text again.
+
+Importing sqlglot takes a tenth of a second, so other packages import these modules only inside
+functions. Nothing here reads a file.
+"""
+
+PARSER_SETTINGS = {
+    # Names are taken literally, because `names.py` has already corrected their case.
+    "sql_parser.enable_ident_normalization": False,
+    "sql_parser.default_null_ordering": "nulls_last",
+    "sql_parser.enable_subquery_sort_elimination": False,
+    # `parsing.DEPTH_MAX` is the real limit. The rules add a few levels to each of the user's.
+    "sql_parser.recursion_limit": 10_000,
+    # Avoid Arrow's string view types. A view points into a large shared buffer, and even a few
+    # views would cause the whole buffer to be written to the files that tasks exchange.
+    "sql_parser.map_string_types_to_utf8view": False,
+}
+"""The settings with which DataFusion must read a translated query."""

@@ -1,0 +1,209 @@
+"""Defines the sqlglot dialect that reads users' queries and writes DataFusion's.
+
+The grammar is DuckDB's, which includes nearly all of DataFusion's. sqlglot's stock dialects turn
+each function call into a node with a meaning of its own, and write it back under another name and
+with other arguments. We turn that off. Every call is an `Anonymous` node, and every type keeps the
+text that the user wrote. A query that no rule changes therefore reaches DataFusion as it was typed.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import Any, ClassVar
+
+from sqlglot import exp
+from sqlglot.dialects.duckdb import DuckDB
+from sqlglot.errors import ErrorLevel
+from sqlglot.generator import Generator
+from sqlglot.parser import Parser, binary_range_parser
+from sqlglot.parsers.duckdb import DuckDBParser
+from sqlglot.tokenizer_core import TokenType
+
+_KEYWORD_CALLS = ("CAST", "TRY_CAST", "EXTRACT", "POSITION", "SUBSTRING", "TRIM", "OVERLAY")
+"""The functions whose arguments may be separated by keywords, as in `extract(year FROM day)`."""
+
+
+class Reader(DuckDBParser):
+    """Parses DuckDB's grammar, but keeps calls and types as they were written."""
+
+    FUNCTIONS: ClassVar = {}
+    FUNCTION_PARSERS: ClassVar = {name: Parser.FUNCTION_PARSERS[name] for name in _KEYWORD_CALLS}
+    NO_PAREN_FUNCTION_PARSERS: ClassVar = {
+        name: DuckDBParser.NO_PAREN_FUNCTION_PARSERS[name] for name in ("ANY", "CASE", "MAP")
+    }
+    NO_PAREN_FUNCTIONS: ClassVar = {
+        token: Parser.NO_PAREN_FUNCTIONS[token]
+        for token in (TokenType.CURRENT_DATE, TokenType.CURRENT_TIME, TokenType.CURRENT_TIMESTAMP)
+    }
+    EXTRACT_FUNCTIONS: ClassVar = {}
+    TYPE_CONVERTERS: ClassVar = {}
+    TYPE_LITERAL_PARSERS: ClassVar = {}
+    STRING_ALIASES = True
+    # DataFusion has no lambda functions, so `->` always extracts from JSON.
+    LAMBDAS: ClassVar = {TokenType.FARROW: Parser.LAMBDAS[TokenType.FARROW]}
+    JSON_OPERATORS: ClassVar = {
+        TokenType.ARROW: lambda self, this, path: call("json_extract", this, path),
+        TokenType.DARROW: lambda self, this, path: call("json_extract_string", this, path),
+    }
+    # In DataFusion, `^` is the exclusive or, and `<=>` is IS NOT DISTINCT FROM.
+    BITWISE: ClassVar = Parser.BITWISE
+    EQUALITY: ClassVar = {**DuckDBParser.EQUALITY, TokenType.LT_EQ_GT: exp.NullSafeEQ}
+    EXPONENT: ClassVar = {TokenType.DSTAR: exp.Pow}
+    RANGE_PARSERS: ClassVar = {
+        **DuckDBParser.RANGE_PARSERS,
+        TokenType.SIMILAR_TO: Parser.RANGE_PARSERS[TokenType.SIMILAR_TO],
+        TokenType.TILDE: binary_range_parser(exp.RegexpLike),
+    }
+
+    def _parse_types(self, *args: Any, **kwargs: Any) -> exp.Expr | None:
+        first = self._curr
+        node = super()._parse_types(*args, **kwargs)
+        if isinstance(node, exp.DataType):
+            node.meta["text"] = self.sql[first.start : self._prev.end + 1]
+        return node
+
+    def _warn_unsupported(self) -> None:
+        """Don't log statements that sqlglot doesn't know. DataFusion gets them unchanged."""
+
+
+def _infix(sign: str) -> Any:
+    return lambda self, node: f"({self.sql(node, 'this')} {sign} {self.sql(node, 'expression')})"
+
+
+class Writer(Generator):
+    """Writes a syntax tree in DataFusion's dialect."""
+
+    TRANSFORMS: ClassVar = {
+        **Generator.TRANSFORMS,
+        exp.Array: lambda self, node: f"[{self.expressions(node, flat=True)}]",
+        exp.ArrayContainedBy: _infix("<@"),
+        exp.ArrayContainsAll: _infix("@>"),
+        exp.ByteString: lambda self, node: self.sql(exp.Literal.string(node.name)),
+        exp.CurrentTime: lambda self, node: "current_time()",
+        exp.CurrentTimestamp: lambda self, node: "current_timestamp()",
+        exp.HexString: lambda self, node: f"x'{node.name}'",
+        exp.Map: lambda self, node: self.func("map", node.args["keys"], node.args["values"]),
+        # Without the brackets, DataFusion would read `a IS DISTINCT FROM b AND c` as
+        # `a IS DISTINCT FROM (b AND c)`.
+        exp.NullSafeEQ: _infix("IS NOT DISTINCT FROM"),
+        exp.NullSafeNEQ: _infix("IS DISTINCT FROM"),
+        exp.Pow: lambda self, node: self.func("power", node.this, node.expression),
+        exp.RawString: lambda self, node: self.sql(exp.Literal.string(node.name)),
+        exp.RegexpILike: _infix("~*"),
+        exp.RegexpLike: _infix("~"),
+        exp.StrPosition: lambda self, node: self.func("strpos", node.this, node.args["substr"]),
+        exp.ToMap: lambda self, node: f"MAP {self.sql(node, 'this')}",
+    }
+    LIMIT_FETCH = "LIMIT"
+    IGNORE_NULLS_IN_FUNC = False
+
+    def datatype_sql(self, expression: exp.DataType) -> str:
+        return str(expression.meta.get("text") or super().datatype_sql(expression))
+
+    def interval_sql(self, expression: exp.Interval) -> str:
+        # DataFusion knows more spellings of units within the string than after it.
+        amount, unit = expression.this, expression.unit
+        if isinstance(amount, exp.Literal) and isinstance(unit, exp.Var):
+            return f"INTERVAL {self.sql(exp.Literal.string(f'{amount.name} {unit.name.lower()}'))}"
+        return super().interval_sql(expression)
+
+    def bracket_sql(self, expression: exp.Bracket) -> str:
+        return f"{self.sql(expression, 'this')}[{self.expressions(expression, flat=True)}]"
+
+    def struct_sql(self, expression: exp.Struct) -> str:
+        members = (
+            f"{self.sql(exp.Literal.string(key.name) if isinstance(key, exp.Identifier) else key)}"
+            f": {self.sql(value)}"
+            for key, value in ((each.this, each.expression) for each in expression.expressions)
+        )
+        return "{" + ", ".join(members) + "}"
+
+    def dpipe_sql(self, expression: exp.DPipe) -> str:
+        # DataFusion gives `||` the precedence of `*`.
+        return " || ".join(
+            f"({self.sql(each)})"
+            if isinstance(each, exp.Binary) and not isinstance(each, exp.DPipe)
+            else self.sql(each)
+            for each in (expression.this, expression.expression)
+        )
+
+    def not_sql(self, expression: exp.Not) -> str:
+        # sqlglot stores `x NOT IN y` as `NOT x IN y`. The two mean the same, but DataFusion names
+        # their columns differently, and looks for the former when it plans a join.
+        inner = expression.this
+        if isinstance(inner, exp.In | exp.Between | exp.Is | exp.SimilarTo):
+            subject = self.sql(inner, "this")
+            rest = self.sql(inner).removeprefix(subject)
+            if not isinstance(inner, exp.Is):
+                return f"{subject} NOT{rest}"
+            if not inner.args.get("negate"):
+                return f"{subject} IS NOT{rest.removeprefix(' IS')}"
+        return super().not_sql(expression)
+
+
+class Grid(DuckDB):
+    """The dialect itself, which combines the tokenizer, the parser and the generator."""
+
+    class Tokenizer(DuckDB.Tokenizer):
+        IDENTIFIERS: ClassVar = ['"', "`"]
+        HEX_STRINGS: ClassVar = [("x'", "'"), ("X'", "'"), ("0x", "")]
+        COMMANDS: ClassVar = set()
+
+    Parser = Reader
+    Generator = Writer  # type: ignore[assignment]
+
+
+DIALECT = Grid()
+
+
+def write(node: exp.Expr, writer: type[Writer] = Writer) -> str:
+    """Return `node` as DataFusion's SQL. Raises UnsupportedError if a part can't be written."""
+    return writer(
+        dialect=DIALECT,
+        normalize_functions="lower",
+        comments=False,
+        unsupported_level=ErrorLevel.IMMEDIATE,
+    ).sql(node)
+
+
+def call(name: str, *arguments: exp.Expr) -> exp.Anonymous:
+    """Return a call of the function `name`."""
+    return exp.Anonymous(this=name, expressions=list(arguments))
+
+
+def identifier(name: str) -> exp.Identifier:
+    """Return `name` as a quoted identifier."""
+    return exp.Identifier(this=name, quoted=True)
+
+
+def operand(node: exp.Expr) -> exp.Expr:
+    """Return `node` in a form that can be put beside any operator, by adding brackets if needed."""
+    needs_brackets = isinstance(
+        node, exp.Binary | exp.Predicate | exp.Unary | exp.AtTimeZone | exp.Interval
+    )
+    return exp.Paren(this=node) if needs_brackets and not isinstance(node, exp.Paren) else node
+
+
+def build(template: str, *arguments: exp.Expr | str | int) -> exp.Expr:
+    """Return the tree of the SQL expression `template`, with `arguments` in place of $1, $2 etc.
+
+    A str or an int becomes a literal. A tree is moved into the result, or copied if the template
+    uses it again.
+    """
+    tree, used = exp.Paren(this=_parsed(template).copy()), set()
+    for place in list(tree.find_all(exp.Placeholder)):
+        index = int(place.name) - 1
+        node = exp.convert(arguments[index])
+        node = node.copy() if index in used else node
+        is_delimited = isinstance(place.parent, exp.Anonymous | exp.Cast | exp.Paren)
+        place.replace(node if is_delimited else operand(node))
+        used.add(index)
+    result: exp.Expr = tree.this.pop()
+    return result
+
+
+@functools.lru_cache(maxsize=512)
+def _parsed(template: str) -> exp.Expr:
+    (tree,) = DIALECT.parse(template)
+    assert tree is not None, f"the template {template!r} is empty"
+    return tree

@@ -1,0 +1,162 @@
+"""Asks DataFusion for the columns of a relation and for the type of an expression.
+
+The rules that rewrite a query depend on types. For example, `a * b` needs a check for overflow only
+if both operands are integers. Inferring types ourselves would mean copying the signatures of
+hundreds of functions, and a mistake in that copy would change results. We let DataFusion plan the
+expression instead, over empty tables that have one column of each type involved. That takes less
+than a millisecond, and each distinct question is asked once.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+from sqlglot import exp
+from sqlglot.errors import SqlglotError
+
+from grid.data.sql.language import PARSER_SETTINGS
+from grid.data.sql.language.dialect import Writer, build, write
+from grid.data.sql.language.scopes import Field
+
+ANSWERS_KEPT_MAX = 4096
+"""The number of answers about types that a process remembers for later queries."""
+
+
+class Engine:
+    """Answers questions about one query. `plan` returns the `DataFrame` for a SQL text, in the
+    session that has the query's tables.
+    """
+
+    def __init__(self, plan: Callable[[str], Any]) -> None:
+        self._plan = plan
+
+    def fields(self, query: str) -> list[Field] | None:
+        """Return the columns of the SQL text `query`, or None if DataFusion can't plan it."""
+        try:
+            schema = self._plan(query).schema()
+        # DataFusion raises plain `Exception`s. If the query is invalid, the user gets the error
+        # when the whole of it is planned.
+        except Exception:
+            return None
+        return [Field(each.name, type=each.type) for each in schema]
+
+
+def type_of(node: exp.Expr) -> Any:
+    """Return the Arrow type of the expression `node`, or None if it is invalid or unknown.
+
+    The answer is kept in the node, so all rules must already have been applied within `node`.
+    """
+    import pyarrow as pa
+
+    if isinstance(node, exp.Paren | exp.Alias):
+        return type_of(node.this)
+    if node.is_string:
+        return pa.string()
+    if isinstance(node, exp.Literal) and node.is_int and int(node.name) < 1 << 63:
+        return pa.int64()
+    if "field" not in node.meta:
+        node.meta["field"] = Field("", type=_probed(node))
+    return _type_of_field(node.meta["field"])
+
+
+def _type_of_field(field: Field) -> Any:
+    if field.type is None and field.item:
+        field.type = type_of(field.item)
+    elif field.type is None and field.inputs:
+        kinds = tuple(dict.fromkeys(map(_type_of_field, field.inputs)))
+        if len(kinds) == 1:
+            field.type = kinds[0]
+        elif None not in kinds:
+            union = " UNION ALL ".join(f"SELECT c{at} FROM probe" for at in range(len(kinds)))
+            field.type = _planned(union, kinds)
+    return field.type
+
+
+def _probed(root: exp.Expr) -> Any:
+    kinds: list[Any] = []
+
+    class Prober(Writer):
+        """Writes a column of the probe table in place of each part whose type is known."""
+
+        def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
+            if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
+                # Some functions inspect the value of a constant argument.
+                if not expression.meta["field"].name and not expression.find(exp.Column):
+                    return write(expression)
+                kinds.append(_type_of_field(expression.meta["field"]))
+                return f"c{len(kinds) - 1}"
+            if not key and isinstance(expression, exp.Window):
+                return f"{self.sql(expression, 'this')} OVER ()"
+            return super().sql(expression, key, comment)
+
+    try:
+        text = f"SELECT {write(root, Prober)} FROM probe"
+    except SqlglotError:
+        return None
+    if None in kinds:
+        return None
+    # An expression such as `k + count(*)` is valid only in a query that groups by its columns.
+    keys = ", ".join(f"c{at}" for at in range(len(kinds)))
+    return _planned(text, tuple(kinds)) or _planned(f"{text} GROUP BY {keys}", tuple(kinds))
+
+
+@functools.lru_cache(ANSWERS_KEPT_MAX)
+def _planned(query: str, kinds: tuple[Any, ...]) -> Any:
+    """Return the type of the first column of `query`, whose table "probe" has these types."""
+    import pyarrow as pa
+
+    session = _session()
+    columns = {f"c{at}": pa.nulls(0, kind) for at, kind in enumerate(kinds or [pa.null()])}
+    session.deregister_table("probe")
+    session.register_record_batches("probe", [[pa.record_batch(columns)]])
+    try:
+        # Only the optimized plan has the final types. Before that, a CASE or a UNION is said to
+        # have the type of its first branch.
+        plan = session.sql(query).optimized_logical_plan()
+        return session.create_dataframe_from_logical_plan(plan).schema().types[0]
+    except Exception:
+        return None
+
+
+@functools.cache
+def _session() -> Any:
+    from datafusion import SessionConfig, SessionContext
+
+    return SessionContext(
+        SessionConfig(
+            {f"datafusion.{key}": str(value).lower() for key, value in PARSER_SETTINGS.items()}
+        )
+    )
+
+
+@functools.cache
+def builtin_aggregates() -> frozenset[str]:
+    """Return the names of DataFusion's aggregate functions."""
+    return frozenset(_session().udafs())
+
+
+def is_a(node: exp.Expr, *families: str) -> bool:
+    """Return whether the type of `node` belongs to one of the `families`.
+
+    A family is the rest of a name in `pyarrow.types`, such as "integer" for `is_integer`. In
+    addition, "text" stands for all string types, and "number" for all numeric types.
+    """
+    import pyarrow as pa
+
+    kind = type_of(node)
+    groups = {
+        "text": ("string", "large_string", "string_view"),
+        "number": ("integer", "floating", "decimal"),
+    }
+    return kind is not None and any(
+        getattr(pa.types, f"is_{name}")(kind.value_type if pa.types.is_dictionary(kind) else kind)
+        for family in families
+        for name in groups.get(family, (family,))
+    )
+
+
+def cast(node: exp.Expr, name: str) -> exp.Expr:
+    """Return `node` cast to the SQL type `name`."""
+    return build(f"CAST($1 AS {name})", node)

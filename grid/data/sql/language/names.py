@@ -1,0 +1,528 @@
+"""Decides which table and column each name in a query refers to.
+
+`Resolver` changes the syntax tree so that DataFusion has nothing left to decide about names:
+
+- Every table has a name that no enclosing query uses, and every column is written with its table,
+  in the spelling of its schema. An inner query therefore can't capture an outer query's column.
+- `*` becomes a list of columns, and USING and NATURAL become ON.
+- An alias that is used in the same SELECT is replaced with its expression.
+- Every column of a result has an alias, so that later rules can't change its name. If the user gave
+  none, the alias is the name that DataFusion would have chosen.
+
+If the columns of a table can't be determined, the names that may refer to them are left alone.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from sqlglot import exp
+
+from grid.data.sql import errors
+from grid.data.sql.errors import SqlError
+from grid.data.sql.language import parsing
+from grid.data.sql.language.dialect import identifier, operand, write
+from grid.data.sql.language.engine import Engine
+from grid.data.sql.language.scopes import Field, Scope, matching, named, unused
+from grid.data.sql.language.tree import (
+    in_aggregate,
+    is_constant,
+    is_volatile,
+    own_nodes,
+    whole_call,
+)
+
+ALIAS_NODES_MAX = 20_000
+"""The size of the largest expression that may be used through its alias, in nodes. Aliases that
+each use the previous one twice would otherwise grow without bound.
+"""
+
+
+class Cte(NamedTuple):
+    """A table that is defined by WITH."""
+
+    node: exp.CTE
+    fields: list[Field] | None
+
+
+Ctes = tuple[Cte, ...]
+"""The WITH tables that are visible, from the outermost to the innermost."""
+
+
+class Resolver:
+    """Resolves the names of the query `text`, which may use `tables`.
+
+    Its methods raise SqlError for a name that matches nothing, or is ambiguous.
+    """
+
+    def __init__(self, text: str, tables: Collection[str], engine: Engine) -> None:
+        self._text, self._engine = text, engine
+        self._tables = {
+            name: engine.fields(f"SELECT * FROM {write(identifier(name))}") for name in tables
+        }
+        self._columns = [each.name for fields in self._tables.values() for each in fields or ()]
+        self._generated: list[str] = []
+        self._paths: set[str] = set()
+        self._after_as = {
+            token.start
+            for before, token in itertools.pairwise(parsing.tokens(text))
+            if before.text.lower() == "as"
+        }
+
+    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
+        """Resolve the query `node`. Return the columns of its result, or None if unknown."""
+        for cte in node.ctes if isinstance(node, exp.Query) else ():
+            ctes = (*ctes, self._cte(cte, outer, ctes))
+        if isinstance(node, exp.Select):
+            return self._select(node, outer, ctes)
+        if isinstance(node, exp.SetOperation):
+            left = node.meta.pop("anchor", None) or self.query(node.this, outer, ctes)
+            fields = _combined(node, left, self.query(node.expression, outer, ctes))
+        elif isinstance(node, exp.Subquery):
+            fields = self.query(node.this, outer, ctes)
+        else:
+            self._expression(node, Scope(outer), ctes)
+            return self._ask(node, ctes)
+        self._order(node, fields, Scope(outer, is_known=fields is not None), ctes)
+        return fields
+
+    def _cte(self, cte: exp.CTE, outer: Scope | None, ctes: Ctes) -> Cte:
+        body = cte.this.unnest()
+        cte.args["alias"].set("this", identifier(cte.alias))
+        assert cte.parent is not None
+        uses_itself = any(
+            each.name.lower() == cte.alias.lower() for each in body.find_all(exp.Table)
+        )
+        if not (cte.parent.args.get("recursive") and isinstance(body, exp.Union) and uses_itself):
+            return Cte(cte, self._renamed(cte, self.query(cte.this, outer, ctes)))
+        anchor = body.meta["anchor"] = self.query(body.this, outer, ctes)
+        result = Cte(cte, self._renamed(cte, anchor))
+        self.query(cte.this, outer, (*ctes, result))
+        return result
+
+    def _renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None:
+        """Apply the column names in an alias such as `t(a, b)` to `fields`."""
+        alias = node.args.get("alias")
+        if fields is None or not alias or not alias.columns:
+            return fields
+        if len(alias.columns) > len(fields):
+            message = f"{alias.name} is given {len(alias.columns)} names for {len(fields)} columns"
+            raise self._error(message, alias)
+        names = [*map(self._spelled, alias.columns)]
+        names += [each.name for each in fields[len(names) :]]
+        alias.set("columns", list(map(identifier, names)))
+        return [Field(name, [each]) for name, each in zip(names, fields, strict=True)]
+
+    def _spelled(self, alias: exp.Expr) -> str:
+        """Return the name that `alias` gives to a column.
+
+        An unquoted alias takes the spelling of a table's column with the same name. Otherwise it
+        keeps its case only after AS. Programs read results by these names, so the rule must stay.
+        """
+        if not isinstance(alias, exp.Identifier) or alias.quoted:
+            return alias.name
+        own = alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
+        return next(iter(matching(alias.name, self._columns)), own)
+
+    def _ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None:
+        """Return the columns that DataFusion finds in a query or in an item of FROM."""
+        text = write(node)
+        text = text if isinstance(node, exp.Query) or not node.parent else f"SELECT * FROM {text}"
+        for cte in reversed(ctes):
+            text = f"WITH {write(cte.node)} ({text})"
+        return self._engine.fields(text)
+
+    def _error(self, message: str, node: exp.Expr) -> SqlError:
+        return parsing.error_at(message, self._text, node)
+
+    # The FROM clause
+
+    def _joined(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
+        """Add the columns of `first` and of the tables that are joined to it to `scope`."""
+        # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
+        # columns since the last comma.
+        start = len(scope.fields), len(scope.qualified)
+        self._relation(first, scope, ctes)
+        for join in joins:
+            middle = len(scope.fields), len(scope.qualified)
+            if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
+                start = middle
+            self._relation(join.this, scope, ctes)
+            left, right = scope.fields[start[0] : middle[0]], scope.fields[middle[0] :]
+            left_all, right_all = (
+                scope.qualified[start[1] : middle[1]],
+                scope.qualified[middle[1] :],
+            )
+            for key in ("on", "match_condition"):
+                if condition := join.args.get(key):
+                    self._expression(condition, scope, ctes)
+            keys = self._keys(join, left, right) if scope.is_known else {}
+            if join.kind in ("SEMI", "ANTI"):
+                is_right = join.side == "RIGHT"
+                scope.fields[start[0] :] = right if is_right else left
+                scope.qualified[start[1] :] = right_all if is_right else left_all
+                continue
+            for side, padded in (("LEFT", right + right_all), ("RIGHT", left + left_all)):
+                for each in padded if join.side in (side, "FULL") else ():
+                    each.is_padded = True
+            merged = {
+                one: Field(one.name, [one, other], is_key=True) if join.side == "FULL" else other
+                for one, other in keys.items()
+                if join.side in ("RIGHT", "FULL")
+            }
+            scope.fields[start[0] :] = [
+                *(merged.get(each, each) for each in left),
+                *(each for each in right if each not in keys.values()),
+            ]
+
+    def _keys(self, join: exp.Join, left: list[Field], right: list[Field]) -> dict[Field, Field]:
+        """Replace USING or NATURAL with ON. Return the pairs of columns that must be equal."""
+        words = join.args.get("using") or []
+        if join.method == "NATURAL":
+            words = [identifier(each.name) for each in left if named(each.name, right)]
+            if not words:
+                raise self._error("the tables of NATURAL JOIN have no column in common", join)
+            join.set("method", None)
+        keys = {
+            self._one(named(word.name, left), word, left): self._one(
+                named(word.name, right), word, right
+            )
+            for word in words
+        }
+        if keys:
+            equal = (exp.EQ(this=a.reference(), expression=b.reference()) for a, b in keys.items())
+            join.set("using", None)
+            join.set("on", exp.and_(*equal, copy=False))
+        return keys
+
+    def _relation(self, node: exp.Expr, scope: Scope, ctes: Ctes) -> None:
+        """Add the columns of one item of FROM to `scope`."""
+        if isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Select):
+            # This may be a join in brackets.
+            inner = node.this
+            if joins := inner.args.get("joins"):
+                self._joined(inner, joins, scope, ctes)
+                return
+        names = [node.alias] if node.alias else []
+        if isinstance(node, exp.Table) and (found := self._table(node, ctes)):
+            fields, names = found[0], names or found[1]
+        elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
+            fields = self.query(node, scope.outer, ctes)
+        elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):
+            fields = self.query(node.this, scope, ctes)
+        else:
+            self._expression(node, Scope(scope), ctes)
+            alone = node.copy()
+            alone.set("joins", None)
+            alone.parent = node.parent
+            fields, names = self._ask(alone, ctes), names or [node.name] * bool(node.name)
+        if (fields := self._renamed(node, fields)) is None:
+            scope.is_known = False
+            return
+        name = names[0] if names else ""
+        if not name or any(each.table == name for at in scope.chain() for each in at.qualified):
+            name = f"_table{len(self._generated) + 1}"
+            self._generated.append(name)
+        columns = node.args["alias"].columns if node.args.get("alias") else None
+        node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
+        for each in fields:
+            # The columns of a subquery without a name can still be named with their own tables.
+            source = each.item.this.meta.get("field") if each.item else None
+            qualifiers = tuple(names) or ("", *(source.qualifiers if source else ()))
+            scope.fields.append(
+                Field(each.name, [each], table=name, relation=node, qualifiers=qualifiers)
+            )
+            scope.qualified.append(scope.fields[-1])
+
+    def _table(self, node: exp.Table, ctes: Ctes) -> tuple[list[Field] | None, list[str]] | None:
+        """Return the columns and the names of a table, or None if only DataFusion knows it."""
+        source = parsing.source_of(node, self._text)
+        if not source and not isinstance(node.this, exp.Identifier):
+            return None
+        if node.db.lower() == "information_schema":
+            for part in node.parts:
+                part.set("this", part.name.lower())
+            return None
+        name = source.key if source else node.name
+        if found := matching(name, reversed(ctes), lambda cte: cte.node.alias):
+            node.set("this", identifier(found[0].node.alias))
+            return found[0].fields, [node.name]
+        if not (keys := matching(name, self._tables)) or node.db.lower() not in ("", "public"):
+            raise self._error(
+                errors.no_table(".".join(part.name for part in node.parts)), node.parts[0]
+            )
+        node.set("this", identifier(keys[0]))
+        # As in DuckDB, the table 'data/sales.csv' can also be called `sales`.
+        path = source.paths[0] if source else keys[0]
+        self._paths.add(path)
+        return self._tables[keys[0]], [path, path.rpartition("/")[2].partition(".")[0]]
+
+    # The other clauses
+
+    def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
+        scope = node.meta["scope"] = Scope(outer)
+        if tables := node.args.get("from_"):
+            self._joined(tables.this, node.args.get("joins") or [], scope, ctes)
+        fields: list[Field] = []
+        is_complete = True
+        for item in node.expressions:
+            for each in self._items(item, scope, ctes, fields):
+                is_complete = is_complete and not each.is_star
+                fields.append(Field(each.alias if isinstance(each, exp.Alias) else "", item=each))
+        node.set("expressions", [each.item for each in fields])
+        if not fields:
+            raise SqlError("the query selects no columns")
+        for key in ("where", "group", "having", "windows", "qualify"):
+            clauses = node.args.get(key) or []
+            for clause in clauses if isinstance(clauses, list) else [clauses]:
+                self._expression(clause, scope, ctes, fields)
+        self._order(node, fields if is_complete else None, scope, ctes)
+        if not is_complete or not self._name_items(node, fields, ctes):
+            return None
+        _sort_by_items(node, fields)
+        return fields
+
+    def _items(
+        self, item: exp.Expr, scope: Scope, ctes: Ctes, earlier: list[Field]
+    ) -> Iterator[exp.Expr]:
+        """Resolve an item of a SELECT, and yield it or the columns for which it stands."""
+        if item.is_star and isinstance(item, exp.Star | exp.Column):
+            yield from self._star(item, scope, ctes) if scope.is_known else [item]
+            return
+        select = item.parent
+        name = self._spelled(item.args["alias"]) if isinstance(item, exp.Alias) else ""
+        holder = exp.Alias(this=item.this if isinstance(item, exp.Alias) else item)
+        holder.parent = select
+        self._expression(holder, scope, ctes, earlier)
+        name = name or holder.this.unnest().meta.get("name", "")
+        yield exp.Alias(this=holder.this, alias=identifier(name)) if name else holder.this
+
+    def _star(self, item: exp.Expr, scope: Scope, ctes: Ctes) -> Iterator[exp.Expr]:
+        star = item if isinstance(item, exp.Star) else item.this
+        fields = scope.fields if star is item else scope.of_table(item.text("table"))
+        if not fields:
+            raise self._error(f"{write(item)} matches no table in FROM", item)
+        if star.args.get("ilike"):
+            raise self._error("* ILIKE is not supported. List the columns", star)
+
+        def chosen(word: exp.Expr) -> list[Field]:
+            parts = (
+                [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
+            )
+            found = [each for each in scope.find(parts)[0] if each in fields]
+            return found or [self._one(named(parts[-1], fields), word, fields)]
+
+        left_out = {each for word in star.args.get("except_") or () for each in chosen(word)}
+        values, names = {}, {}
+        for change in star.args.get("replace") or ():
+            self._expression(change, scope, ctes)
+            values[chosen(change.args["alias"])[0]] = change.this
+        for change in star.args.get("rename") or ():
+            names[chosen(change.this)[0]] = change.alias
+        for each in fields:
+            if each not in left_out:
+                value = values.get(each) or each.reference()
+                yield exp.Alias(this=value, alias=identifier(names.get(each, each.name)))
+
+    def _order(self, node: exp.Expr, fields: list[Field] | None, scope: Scope, ctes: Ctes) -> None:
+        """Resolve the clauses that see the result's columns first, such as ORDER BY."""
+        order = node.args.get("order")
+        first = order.expressions[0] if order else None
+        if order and first and fields and write(first.this).lower() == "all":
+            order.set("expressions", [first.copy() for _ in fields])
+            for position, key in enumerate(order.expressions, 1):
+                key.set("this", exp.Literal.number(position))
+        for key in ("order", "distinct", "limit", "offset"):
+            if isinstance(clause := node.args.get(key), exp.Expr):
+                self._expression(clause, scope, ctes, fields or [])
+
+    def _name_items(self, node: exp.Select, fields: list[Field], ctes: Ctes) -> bool:
+        """Give each item of a SELECT an alias, which no other item has.
+
+        Return False if that is impossible, because unnest() turns a struct into several columns.
+        """
+        holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
+        is_seen = not isinstance(holder, exp.Select) and not node.meta["scope"].is_correlated
+        asked = self._ask(node, ctes) if is_seen and not all(each.name for each in fields) else None
+        if asked and len(asked) != len(fields):
+            return False
+        names = [
+            each.name or (self._tidied(asked[at].name) if asked else _label(node.expressions[at]))
+            for at, each in enumerate(fields)
+        ]
+        # DataFusion calls a second `id` in a named subquery `id:1`.
+        is_named = isinstance(holder, exp.CTE) or bool(node.parent and node.parent.alias)
+        seen: set[str] = set()
+        for name, each in zip(names, fields, strict=True):
+            assert each.item is not None
+            each.name = (
+                unused(name, [*names, *seen], ":" if is_named else "_") if name in seen else name
+            )
+            each.item = exp.Alias(this=each.item.unalias(), alias=identifier(each.name))
+            seen.add(each.name)
+        node.set("expressions", [each.item for each in fields])
+        return True
+
+    def _tidied(self, name: str) -> str:
+        """Remove the names of tables from the name of a column, as in `sum(sales.csv.price)`."""
+        for table in [*self._generated, *(self._paths if re.search(r"[( \[]", name) else ())]:
+            name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
+        return name
+
+    # Expressions
+
+    def _expression(
+        self, root: exp.Expr, scope: Scope, ctes: Ctes, results: list[Field] | None = None
+    ) -> None:
+        """Resolve the names within `root`. They may also refer to `results`, the query's items."""
+        for node in list(own_nodes(root)):
+            if isinstance(node, exp.Query) and node is not root:
+                fields = self.query(node, scope, ctes)
+                if fields and isinstance(node, exp.Subquery):
+                    node.meta["field"] = Field("(subquery)", fields[:1])
+            elif isinstance(node, exp.Column) and not node.is_star:
+                node.replace(self._column(node, root, scope, results or []))
+            elif isinstance(node, exp.Window):
+                # The names of windows are case-insensitive, too.
+                for part in (node.this, node.args.get("alias")):
+                    if isinstance(part, exp.Identifier):
+                        part.replace(identifier(part.name.lower()))
+
+    def _column(
+        self, node: exp.Column, clause: exp.Expr, scope: Scope, results: list[Field]
+    ) -> exp.Expr:
+        """Return the expression for which the column `node` stands in `clause`."""
+        parts = [part.name for part in node.parts]
+        result = next(iter(named(parts[0], results)), None) if len(parts) == 1 else None
+        found: list[Field] = []
+        for each in (scopes := scope.chain()):
+            found, members = each.find(parts)
+            if found or not each.is_known:
+                break
+        depth = scopes.index(each)
+        if result and (not found or _prefers_alias(node, clause, found[0], depth)):
+            return self._aliased(node, clause, result, results.index(result) + 1)
+        if not found and not each.is_known:
+            return node
+        field = self._one(found, node, [*scope.fields, *results])
+        for inner in scopes[:depth]:
+            inner.is_correlated = True
+        value = field.reference()
+        value.update_positions(node.this)
+        for member in members:
+            value = exp.Dot(this=value, expression=identifier(member))
+        if not members:
+            value.meta["name"] = field.name
+        return value
+
+    def _aliased(
+        self, node: exp.Column, clause: exp.Expr, result: Field, position: int
+    ) -> exp.Expr:
+        """Return the expression for `node`, which names the item `result` of its own query."""
+        if isinstance(clause, exp.Order):
+            is_whole = isinstance(node.parent, exp.Ordered) and node.parent.parent is clause
+            return exp.Literal.number(position) if is_whole else result.reference()
+        assert result.item is not None
+        value: exp.Expr = result.item.this
+        if is_volatile(value):
+            if isinstance(clause, exp.Alias | exp.Where):
+                message = f"{node.name} is random, so its alias can't be used here. Use a subquery"
+                raise self._error(message, node)
+            return result.reference()
+        if sum(1 for _ in value.walk()) > ALIAS_NODES_MAX:
+            raise self._error(f"{node.name} is too complex to be used again. Use a subquery", node)
+        copy = value.copy()
+        # A bare number in GROUP BY would mean a position.
+        copy = operand(copy) if not copy.is_int else exp.cast(copy, "BIGINT")
+        copy.unnest().meta["name"] = result.name
+        return copy
+
+    def _one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field:
+        """Return the only field in `found`, which has the matches for `word` among `known`."""
+        if len(found) == 1:
+            return found[0]
+        last = word.this if isinstance(word, exp.Column) else word
+        if found:
+            table = next((name for each in found for name in each.qualifiers if name), "TABLE")
+            table = table if table.isidentifier() else write(identifier(table))
+            message = f"{last.name} is ambiguous. Name its table, as in {table}.{last.name}"
+        else:
+            message = errors.no_column(write(word), last.name, [each.name for each in known])
+        raise self._error(message, last)
+
+
+def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int) -> bool:
+    """Return whether `node` means an item of the SELECT, although `column` has the same name.
+
+    `depth` is 0 if `column` belongs to the same query, and higher if it belongs to an outer one.
+    """
+    if in_aggregate(node):
+        return False
+    if isinstance(clause, exp.Having):
+        assert clause.parent is not None
+        group = clause.parent.args.get("group")
+        keys = group.expressions if group else []
+        return not any(
+            each.meta.get("field") is column
+            for key in keys
+            for each in (key.walk() if not isinstance(key, exp.Func) else [key])
+        )
+    return isinstance(clause, exp.Order | exp.Distinct) or (
+        depth > 0 and isinstance(clause, exp.Group | exp.Qualify)
+    )
+
+
+def _sort_by_items(select: exp.Select, fields: list[Field]) -> None:
+    """Make ORDER BY refer to the items of `select` wherever it repeats their expressions.
+
+    After DISTINCT, only the items are left to sort by.
+    """
+    order, distinct = select.args.get("order"), select.args.get("distinct")
+    if not order or (distinct and distinct.args.get("on")):
+        return
+    items = {each.item.this: each for each in fields if each.item and not is_constant(each.item)}
+    repeats = [
+        node
+        for node in order.dfs(lambda node: node in items or isinstance(node, exp.Query))
+        if node in items and not in_aggregate(node) and whole_call(node) is node
+    ]
+    for node in repeats:
+        node.replace(items[node].reference())
+
+
+def _label(item: exp.Expr) -> str:
+    """Return the name for an item that DataFusion can't name, which is its text without tables."""
+    copy = exp.Paren(this=item.copy())
+    for column in copy.find_all(exp.Column):
+        column.set("table", None)
+        column.this.set("quoted", False)
+    return write(copy.this)
+
+
+def _combined(
+    node: exp.SetOperation, left: list[Field] | None, right: list[Field] | None
+) -> list[Field] | None:
+    """Return the columns of a UNION, INTERSECT or EXCEPT."""
+    if left is None or right is None:
+        return None
+    if not node.args.get("by_name"):
+        return [Field(one.name, [one, other]) for one, other in zip(left, right, strict=False)]
+    fields = [Field(each.name, [each]) for each in left]
+    for each in right:
+        if same := named(each.name, fields[: len(left)]):
+            _rename(each, same[0].name)
+            same[0].inputs.append(each)
+        else:
+            fields.append(Field(each.name, [each]))
+    return fields
+
+
+def _rename(field: Field, name: str) -> None:
+    field.name = name
+    if field.item:
+        field.item.set("alias", identifier(name))
+    for each in field.inputs:
+        _rename(each, name)

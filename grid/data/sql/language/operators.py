@@ -1,0 +1,148 @@
+"""Rules that correct arithmetic, comparisons and other operators.
+
+DataFusion's integer arithmetic wraps around silently, and has no setting that prevents it. Its
+decimal arithmetic and its casts do check for overflow. We therefore compute with 64-bit integers
+where the operands are too small to overflow those, and otherwise with decimals, which are cast back
+to an integer. The result keeps its type, and a value that doesn't fit is an error.
+"""
+
+from __future__ import annotations
+
+import decimal
+import operator
+from decimal import Decimal
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, call, operand
+from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.scopes import matching
+from grid.data.sql.language.tree import is_constant
+
+DIGITS_MAX = 38
+"""The number of digits in DataFusion's widest ordinary decimal."""
+_ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.mul}
+_COMPARISONS = (exp.EQ, exp.NEQ, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between, exp.In)
+
+
+@rule(exp.Literal)
+def _long_integer(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Keep an integer beyond 64 bits exact. DataFusion would make it a float."""
+    if node.is_int and int(node.name) >= 1 << 64 and len(node.name) <= DIGITS_MAX:
+        return cast(exp.Literal.string(node.name), f"DECIMAL({DIGITS_MAX}, 0)")
+    return None
+
+
+@rule(*_ARITHMETIC)
+def _arithmetic(node: exp.Expr, context: Context) -> exp.Expr | None:
+    left, right = _exact(node.this), _exact(node.expression)
+    if left is not None and right is not None:
+        with decimal.localcontext(prec=2 * DIGITS_MAX):
+            value = _ARITHMETIC[type(node)](left, right)  # type: ignore[index]
+        if isinstance(value, Decimal):
+            # With floats, `x <= 0.06 + 0.01` would miss the rows where x is 0.07.
+            return exp.Literal.number(f"{value:f}")
+        if abs(value) < 1 << 63:
+            node.meta["exact"] = value
+            return None
+    if is_a(node.this, "integer") and is_a(node.expression, "integer"):
+        return _checked(node)
+    return None
+
+
+@rule(exp.Neg)
+def _negation(node: exp.Expr, context: Context) -> exp.Expr | None:
+    if _exact(node) is None and is_a(node.this, "integer"):
+        return _checked(exp.Sub(this=exp.Literal.number(0), expression=operand(node.this)))
+    return None
+
+
+def _exact(node: exp.Expr) -> int | Decimal | None:
+    """Return the value of a number that is written without an exponent, or of a sum of such."""
+    node = node.unnest()
+    if isinstance(node, exp.Neg):
+        return None if (value := _exact(node.this)) is None else -value
+    if isinstance(node, exp.Literal) and node.is_number and "e" not in node.name.lower():
+        return int(node.name) if node.is_int else Decimal(node.name)
+    return node.meta.get("exact")
+
+
+def _bits(node: exp.Expr) -> int:
+    """Return the number of bits that the magnitude of the integer expression `node` can have."""
+    if isinstance(value := _exact(node), int):
+        return value.bit_length()
+    return int(node.unnest().meta.get("bits") or type_of(node).bit_width)
+
+
+def _checked(node: exp.Expr) -> exp.Expr:
+    """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
+    one, other = _bits(node.this), _bits(node.expression)
+    bits = one + other if isinstance(node, exp.Mul) else max(one, other) + 1
+    if bits < 64:
+        if str(type_of(node.this)) != "int64":
+            node.set("this", cast(node.this, "BIGINT"))
+        node.meta["bits"] = bits
+        return node
+    if not is_a(node, "integer"):
+        return node
+    kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
+    wide = type(node)(this=cast(node.this, "DECIMAL(20, 0)"), expression=node.expression)
+    return cast(wide, kind)
+
+
+@rule(exp.IntDiv)
+def _integer_division(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Translate `//`. As in DuckDB, it is an ordinary division if an operand is no integer."""
+    return build("$1 / $2", node.this, node.expression)
+
+
+@rule(*_COMPARISONS)
+def _comparison(node: exp.Expr, context: Context) -> exp.Expr | None:
+    if node.args.get("query") or isinstance(node.args.get("expression"), exp.Any | exp.All):
+        return None
+    sides = list(node.iter_expressions())
+    if any(is_a(side, "date", "timestamp") for side in sides[:3]):
+        _check_times(sides, context)
+    # DataFusion skips the parts of a Parquet file whose statistics rule out a match, but statistics
+    # ignore NaN. The call hides the column from that check. It also gives NaN a positive sign, so
+    # that NaN is greater than every number.
+    columns = [side for side in sides if not is_constant(side)]
+    if context.huge is not None and len(columns) == 1:
+        (column,) = columns
+        if isinstance(column.unnest(), exp.Column) and is_a(column, "float32", "float64"):
+            nan = cast(exp.Literal.string("NaN"), "REAL" if is_a(column, "float32") else "DOUBLE")
+            column.replace(call("nanvl", column.copy(), nan))
+    return None
+
+
+def _check_times(sides: list[exp.Expr], context: Context) -> None:
+    """Correct the operands of a comparison that involves a date or a timestamp."""
+    for side in sides:
+        if is_a(side, "number"):
+            raise context.error(
+                "a date can't be compared with a number. Put a date in quotes: '2024-01-31'", side
+            )
+    # Nanoseconds since 1970 end in the year 2262, but `now()` and the type TIMESTAMP use them. A
+    # column that holds 9999-12-31 can only be compared in a coarser unit.
+    units = {_unit(side) for side in sides if not is_constant(side)}
+    if units and "ns" not in units:
+        for side in sides:
+            if _unit(side) == "ns":
+                zone = f', "{zone}"' if (zone := type_of(side).tz) else ""
+                side.replace(build("arrow_cast($1, $2)", side.copy(), f"Timestamp(us{zone})"))
+
+
+def _unit(node: exp.Expr) -> str:
+    """Return the unit of a timestamp, such as "us", or "" if `node` has another type."""
+    return str(type_of(node).unit) if is_a(node, "timestamp") else ""
+
+
+@rule(exp.Dot)
+def _member(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Find the member of a struct in any case."""
+    if not isinstance(node.expression, exp.Identifier) or type_of(node.this) is None:
+        return None
+    names = [each.name for each in type_of(node.this)] if is_a(node.this, "struct") else []
+    name = next(iter(matching(node.expression.name, names)), node.expression.name)
+    return build("get_field($1, $2)", node.this, name)

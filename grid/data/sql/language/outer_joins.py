@@ -1,0 +1,101 @@
+"""Works around DataFusion's belief that a column stays constant after an outer join.
+
+DataFusion may deduce from a literal, a filter or statistics that a column has only one value. It
+still believes that after an outer join has padded the column with nulls, and then takes the rows to
+be sorted by that column already. Sorts, windows and groups go wrong as a result.
+
+If such a column is a key of a sort, a window or a group, its table gets a copy of it:
+
+    (SELECT *, CASE WHEN random() >= 0 THEN v END AS "v (copy)" FROM b) AS b
+
+The copy has the same values, but DataFusion can't deduce anything about it. All clauses after WHERE
+use the copy. ON and WHERE keep the original, so their conditions still reach the scan.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, identifier
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.tree import in_aggregate, own_nodes
+
+_AFTER_WHERE = ("expressions", "distinct", "group", "having", "windows", "qualify", "order")
+"""The parts of a SELECT that are computed from the rows that have passed WHERE."""
+
+
+@rule(exp.Select)
+def _padded_keys(node: exp.Expr, context: Context) -> None:
+    """Trace the keys of a SELECT back to the columns that outer joins pad, and copy those."""
+    assert isinstance(node, exp.Select)
+    waiting = [field for key in _keys(node) for field in _fields(key)]
+    seen = set()
+    while waiting:
+        if (field := waiting.pop()) in seen:
+            continue
+        seen.add(field)
+        if field.is_padded and field.table:
+            _copy(field)
+        else:
+            waiting += [*field.inputs, *(_fields(field.item) if field.item else ())]
+
+
+def _fields(value: exp.Expr) -> Iterator[Field]:
+    """Yield the fields from which `value` is computed, other than by an aggregate."""
+    for node in own_nodes(value):
+        is_field = isinstance(node, exp.Column) and "field" in node.meta
+        if is_field and in_aggregate(node) == in_aggregate(value):
+            yield node.meta["field"]
+
+
+def _copy(field: Field) -> None:
+    """Add a copy of `field` to its table, and use the copy in the clauses after WHERE."""
+    table = field.relation
+    assert table is not None, f"the column {field.name} of {field.table} has no relation"
+    select = table.find_ancestor(exp.Select)
+    if not select or not select.meta["scope"].is_known or isinstance(table, exp.Lateral):
+        return
+    copy = Field(f"{field.name} (copy)", field.inputs, type=field.type, table=field.table)
+    value = build("CASE WHEN random() >= 0 THEN $1 END", field.reference())
+    inner = exp.Select(expressions=[exp.Star(), exp.Alias(this=value, alias=identifier(copy.name))])
+    outer = exp.Subquery(this=inner, alias=exp.TableAlias(this=identifier(field.table)))
+    table.replace(outer)
+    outer.set("joins", table.args.pop("joins", None))
+    inner.set("from_", exp.From(this=table))
+    for part in _parts(select):
+        for column in list(part.find_all(exp.Column)):
+            if column.meta.get("field") is field:
+                column.replace(copy.reference())
+    for each in select.meta["scope"].qualified:
+        if each.relation is table:
+            each.relation = outer
+
+
+def _parts(select: exp.Select) -> Iterator[exp.Expr]:
+    for key in _AFTER_WHERE:
+        value = select.args.get(key) or []
+        yield from value if isinstance(value, list) else [value]
+
+
+def _keys(select: exp.Select) -> Iterator[exp.Expr]:
+    """Yield the expressions by which `select` may sort or group its rows."""
+    group, items = select.args.get("group"), select.expressions
+    if (
+        select.args.get("distinct")
+        or (group and group.args.get("all"))
+        or isinstance(select.parent, exp.SetOperation)
+    ):
+        yield from items
+    for node in (each for part in _parts(select) for each in own_nodes(part)):
+        if isinstance(node, exp.Window):
+            yield from node.args.get("partition_by") or ()
+        elif isinstance(node, exp.Group | exp.Order | exp.Distinct):
+            for key in node.iter_expressions():
+                value = key.this if isinstance(key, exp.Ordered) else key
+                if node.parent is select and value.is_int:
+                    yield from items[value.to_py() - 1 : value.to_py()]
+                elif key.arg_key != "this":
+                    yield key

@@ -1,0 +1,37 @@
+"""Takes a query from the user's text to the text that DataFusion runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Any
+
+from sqlglot.errors import UnsupportedError
+
+from grid.data.sql.errors import SqlError
+
+# Importing a module registers its rules. The rules for one node are tried in this order.
+from grid.data.sql.language import functions, operators, outer_joins, parsing, rules, workarounds  # noqa: F401
+from grid.data.sql.language.dialect import write
+from grid.data.sql.language.engine import Engine
+from grid.data.sql.language.names import Resolver
+
+
+def translate(
+    text: str, tables: Collection[str], plan: Callable[[str], Any], huge: Collection[str] | None
+) -> str:
+    """Return the query `text` in DataFusion's dialect, or unchanged if sqlglot can't parse it.
+
+    `tables` has the names of the tables that the query may use, and `plan` returns the `DataFrame`
+    for a SQL text that uses them. `huge` names the columns whose sums may exceed 64 bits. Raises
+    SqlError if a name is unknown, or if DataFusion would answer the query wrongly.
+    """
+    statement = parsing.parse(text)
+    if statement is None:
+        return text
+    tree = statement.tree.copy()
+    try:
+        with parsing.deep_recursion():
+            Resolver(text, tables, Engine(plan)).query(tree, None, ())
+            return statement.prefix + write(rules.applied(tree, rules.Context(text, huge)))
+    except UnsupportedError as error:
+        raise SqlError(f"the query uses syntax that is not supported: {error}") from None
