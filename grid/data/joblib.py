@@ -83,6 +83,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
         **options: Any,
     ) -> None:
         super().__init__(nesting_level=nesting_level, inner_max_num_threads=inner_max_num_threads)
+        # A script may keep this option of joblib's default backend. The grid manages its workers.
+        options.pop("idle_worker_timeout", None)
         self._options = options
         self._calls = _caller(**options)
         self._slots = 0

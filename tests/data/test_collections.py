@@ -81,7 +81,7 @@ def threads():
     return os.environ.get("OMP_NUM_THREADS"), blas.scipy_openblas_get_num_threads64_()
 
 def inner(count):
-    with joblib.parallel_config(backend="grid", inner_max_num_threads=count):
+    with joblib.parallel_config(backend="grid", inner_max_num_threads=count, idle_worker_timeout=5):
         return joblib.Parallel(2)([joblib.delayed(threads)()])[0]
 
 before = inner(None)
