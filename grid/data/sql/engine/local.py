@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
@@ -82,7 +83,7 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
 
     The needed parts are the footer and the row groups that start within the byte range `span`.
     Within those, a column is needed if its name occurs in `scan`, which is DataFusion's description
-    of the scan. With the default arguments, only the footer is needed. Raises SqlError if the
+    of the scan, and a limit there may leave out the later row groups. With the default arguments, only the footer is needed. Raises SqlError if the
     footer of a remote file is invalid.
     """
     whole_bytes_max = EXTERNAL_WHOLE_BYTES_MAX if is_external(file) else WHOLE_BYTES_MAX
@@ -112,14 +113,18 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
 
 def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterator[tuple[int, int]]:
     """Yield the byte ranges that `parquet` must copy, as (start, end)."""
-    tail = 0
+    # A lone scan with a limit and no filter stops reading when it has enough rows.
+    limit = None if "predicate=" in scan else re.fullmatch(r".*\], limit=(\d+), .*\s*", scan)
+    tail, rows_left = 0, int(limit[1]) if limit else footer.num_rows
     for group in map(footer.row_group, range(footer.num_row_groups)):
         chunks = list(map(group.column, range(group.num_columns)))
         starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
+        is_read = span[0] <= starts[0] < span[1] and rows_left > 0
+        rows_left -= group.num_rows * is_read
         for chunk, start in zip(chunks, starts, strict=True):
             end = start + chunk.total_compressed_size
             tail = max(tail, end)
-            if span[0] <= starts[0] < span[1] and chunk.path_in_schema.partition(".")[0] in scan:
+            if is_read and chunk.path_in_schema.partition(".")[0] in scan:
                 yield start, end
     # The rest of the file holds the page indexes and the footer.
     yield tail, size

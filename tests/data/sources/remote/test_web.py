@@ -56,6 +56,19 @@ def test_query_of_one_column_fetches_a_small_share(server: Server, is_whole: boo
     assert server.sent < len(data) / 6
 
 
+def test_first_rows_fetch_only_the_row_groups_that_hold_them(server: Server) -> None:
+    import numpy as np
+
+    ids = np.random.default_rng(0).permutation(100_000)
+    Path("a.parquet").write_bytes(data := parquet({"id": ids}, row_group_size=10_000))
+    url, first = f"{server.url}/a.parquet", [(each,) for each in ids.tolist()]
+    assert rows("SELECT * FROM t LIMIT 3", t=url) == first[:3]
+    assert server.sent < len(data) / 2
+    for count in (10_000, 10_001):
+        assert rows(f"SELECT * FROM t LIMIT {count - 1} OFFSET 1", t=url) == first[1:count]
+    assert rows(f"SELECT * FROM t WHERE id = {ids[-1]} LIMIT 1", t=url) == first[-1:]
+
+
 @pytest.mark.parametrize("without", ["Range", "Range Content-Length", "ETag"])
 def test_server_without_ranges_or_versions_is_asked_for_the_file_once(
     server: Server, without: str
