@@ -51,6 +51,9 @@ arguments, and a restarted script reuses a task's earlier result only if the arg
 class External(abc.ABC):
     """A source outside the grid. Its content must not change, and it must be picklable."""
 
+    tags: tuple[str, ...]
+    """The tags that a peer needs in order to read the source."""
+
     @abc.abstractmethod
     def download(self, offset: int, length: int, out: IO[bytes]) -> None:
         """Write `length` bytes of the source, starting at `offset`, to the seekable file `out`."""

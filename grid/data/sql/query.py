@@ -42,7 +42,6 @@ from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
-from grid.data.sql.sources.remote.objects import tags_of
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
 from grid.data.sql.text import is_parsed, tokens
@@ -180,7 +179,7 @@ def _files(tables: Mapping[str, Table]) -> list[grid.File]:
 def _plan(
     text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False
 ) -> Plan:
-    (plan,) = grid.options(pure=False, tags=tags_of(_files(tables))).map(
+    (plan,) = grid.options(pure=False, tags=local.tags_of(_files(tables))).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
     return plan
@@ -226,7 +225,7 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
     """Run the entire query in one task that uses `cores` cores."""
-    results = grid.options(cpus=cores, tags=tags_of(_files(tables))).map(
+    results = grid.options(cpus=cores, tags=local.tags_of(_files(tables))).map(
         progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
     )
     (result,) = progress.counted(results, "the whole query", 1)
@@ -271,9 +270,9 @@ def _run_stages(
                 splits = (
                     split for node in stage.root.walk() for each in node.groups for split in each
                 )
-                running[number] = grid.options(tags=tags_of(split.source for split in splits)).map(
-                    tasks.StageTask(stage.name, text, frugal), plans
-                )
+                running[number] = grid.options(
+                    tags=local.tags_of(split.source for split in splits)
+                ).map(tasks.StageTask(stage.name, text, frugal), plans)
                 titles[number] = f"stage {number + 1} of {len(stages)}: {stage.name}", len(plans)
             number = next(iter(running))
             outputs[number] = _output(

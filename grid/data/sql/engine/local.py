@@ -9,11 +9,12 @@ gap by mistake therefore raises an error instead of returning wrong rows.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
@@ -55,6 +56,16 @@ def is_external(file: grid.File) -> bool:
     return any(isinstance(extent.source, External) for extent in file.extents)
 
 
+def tags_of(files: Iterable[object]) -> tuple[str, ...]:
+    """Return the tags that a peer needs in order to read all of the `grid.File`s in `files`."""
+    sources = (
+        extent.source for file in files if isinstance(file, grid.File) for extent in file.extents
+    )
+    return tuple(
+        sorted({tag for each in sources if isinstance(each, External) for tag in each.tags})
+    )
+
+
 def call_each(download: Callable[..., T], calls: Sequence[tuple[Any, ...]]) -> list[T]:
     """Return `download(file, ...)` for each tuple of arguments in `calls`.
 
@@ -83,8 +94,8 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
 
     The needed parts are the footer and the row groups that start within the byte range `span`.
     Within those, a column is needed if its name occurs in `scan`, which is DataFusion's description
-    of the scan, and a limit there may leave out the later row groups. With the default arguments, only the footer is needed. Raises SqlError if the
-    footer of a remote file is invalid.
+    of the scan, and a limit there may leave out the later row groups. With the default arguments,
+    only the footer is needed. Raises SqlError if the footer of a remote file is invalid.
     """
     whole_bytes_max = EXTERNAL_WHOLE_BYTES_MAX if is_external(file) else WHOLE_BYTES_MAX
     if file.size <= whole_bytes_max or all(map(is_at_hand, file.extents)):
@@ -113,6 +124,13 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
 
 def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterator[tuple[int, int]]:
     """Yield the byte ranges that `parquet` must copy, as (start, end)."""
+    # A short name could occur in the files' paths, or within a longer name.
+    scan = re.sub(r"file_groups=\{.*?\]\}", "", scan)
+
+    @functools.cache
+    def is_named(path: str) -> bool:
+        return bool(re.search(rf"(?<!\w){re.escape(path.partition('.')[0])}(?!\w)", scan))
+
     # A lone scan with a limit and no filter stops reading when it has enough rows.
     limit = None if "predicate=" in scan else re.fullmatch(r".*\], limit=(\d+), .*\s*", scan)
     tail, rows_left = 0, int(limit[1]) if limit else footer.num_rows
@@ -124,7 +142,7 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
         for chunk, start in zip(chunks, starts, strict=True):
             end = start + chunk.total_compressed_size
             tail = max(tail, end)
-            if is_read and chunk.path_in_schema.partition(".")[0] in scan:
+            if is_read and is_named(chunk.path_in_schema):
                 yield start, end
     # The rest of the file holds the page indexes and the footer.
     yield tail, size

@@ -71,7 +71,7 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     """Return `table` with the files at `indexes` replaced. A large file becomes several."""
     paths = list(map(table.path, range(len(table.files))))
     shares = [(at, start) for at in indexes for start in range(0, table.files[at].size, TASK_BYTES)]
-    results = grid.map(
+    results = grid.options(tags=local.tags_of(table.files)).map(
         progress.Named("convert", rewrite_file),
         [table.files[at] for at, _ in shares],
         [paths[at] for at, _ in shares],

@@ -25,6 +25,7 @@ from grid.api.folders.unsent_messages import is_session
 from grid.api.remote_files import fs
 from grid.api.session.current import current
 from grid.data.sql import errors, text
+from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import (
     access,
@@ -100,7 +101,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             add(scope[key], table, source, reader, view.query, is_own=False)
         tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
     if asked:
-        tags = objects.tags_of(file for table in tables.values() for file in table.files)
+        tags = local.tags_of(file for table in tables.values() for file in table.files)
         statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)
         reads = {
             key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(

@@ -15,6 +15,7 @@ import subprocess
 import threading
 import urllib.parse
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -151,8 +152,8 @@ class Minio:
             secret_access_key=SECRET_KEY,
             client_options={"allow_http": True},
         )
-        for key, data in objects.items():
-            store.put(key, data)
+        with ThreadPoolExecutor(4) as threads:
+            list(threads.map(store.put, objects, objects.values()))
 
     def put_folder(self, folder: Path, key: str) -> None:
         files = (path for path in folder.rglob("*") if path.is_file())

@@ -196,7 +196,9 @@ def test_iceberg_with_absolute_urls(minio: Minio, gateway: Server, scheme: str) 
 @pytest.mark.real
 def test_keys_stay_on_their_machine(minio: Minio, three_peers: ThreePeers) -> None:
     data, total = wide_parquet()
-    minio.put({"grid/wide.parquet": data, "grid/cities.csv": CSV})
+    # Each kind of task that reads objects must run: these files are rewritten and converted.
+    others = {"grid/upper.parquet": parquet({"C7": [0]}), "grid/cities.csv": CSV}
+    minio.put({"grid/all.parquet": data, **others})
     first, second, third = three_peers.whole()
     query = "SELECT sum(c7) AS n FROM w, c WHERE city = 'Oslo'"
     answer, endpoint = f"n\n{total}\n", f"http://127.0.0.1:{minio.port}"

@@ -6,7 +6,6 @@ connects to the server, so that task must run on a machine that may do so (see `
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import IO
 
@@ -30,6 +29,7 @@ class Object(External):
     place: Place
     url: str
     version: str
+    tags: tuple[str, ...]
 
     def file(self, size: int) -> grid.File:
         """Return the object as a file. Nothing is fetched until the file is read."""
@@ -55,15 +55,6 @@ def tags(*places: Place) -> tuple[str, ...]:
         access.machine_tag(each.options.get(urls.MACHINE)) for each in places if each.is_local
     }
     return tuple(sorted(needed))
-
-
-def tags_of(files: Iterable[object]) -> tuple[str, ...]:
-    """Return the tags that a peer needs in order to read all of the `grid.File`s in `files`."""
-    sources = (
-        extent.source for file in files if isinstance(file, StoredFile) for extent in file.extents
-    )
-    places = {id(each.place): each.place for each in sources if isinstance(each, Object)}
-    return tags(*places.values())
 
 
 def check_machine(place: Place) -> None:

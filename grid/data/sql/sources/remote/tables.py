@@ -38,7 +38,7 @@ class Folder(dict[str, grid.File]):
     """
 
     def __init__(self, place: Place, url: str) -> None:
-        self.place, self.url = place, url
+        self.place, self.url, self.tags = place, url, objects.tags(place)
         self.pattern = glob.escape(url)
         """The pattern that the files match."""
 
@@ -54,7 +54,7 @@ class Folder(dict[str, grid.File]):
         return self[path]
 
 
-def open_table(name: str, given: list[Place], query: str, reader: Reader | None) -> Table:
+def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Table:
     """Return the table `name`, which consists of all places in `given`. This runs as a task.
 
     The script itself never connects, because it may run on a machine that lacks the secret. The
@@ -82,7 +82,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader | None)
                 )
             else:
                 found += listing.data_among(place.path, files.pattern, [*files.values()])
-        return of_files(name, found, query, reader or Reader())
+        return of_files(name, found, query, reader)
 
 
 def _lake(kind: str, place: Place, files: Folder) -> Place:
@@ -97,7 +97,11 @@ def _file(place: Place, url: str) -> grid.File:
     found = s3.size_and_version(place, url) if place.kind == "s3" else web.look_up(place, url)
     if found is None:
         raise FileNotFoundError(f"no object matches {url}")
-    return found if isinstance(found, grid.File) else Object(place, url, found[1]).file(found[0])
+    return (
+        found
+        if isinstance(found, grid.File)
+        else Object(place, url, found[1], objects.tags(place)).file(found[0])
+    )
 
 
 def _list_bucket(place: Place) -> tuple[str, Folder]:
@@ -135,7 +139,7 @@ def _add_matches(files: Folder, folder: str, pattern: str) -> None:
             raise SqlError(f"{folder} has over {OBJECTS_MAX:,} objects. Name a folder within it")
         path = url[len(folder) + 1 :]
         if size and matches(path) and "/." not in f"/{path}":
-            files[path] = Object(files.place, url, version).file(size)
+            files[path] = Object(files.place, url, version, files.tags).file(size)
 
 
 def _probe_server(place: Place) -> tuple[str, Folder]:
