@@ -137,6 +137,12 @@ def builtin_aggregates() -> frozenset[str]:
     return frozenset(_session().udafs())
 
 
+@functools.cache
+def builtin_functions() -> frozenset[str]:
+    """Return the names of all of DataFusion's functions."""
+    return frozenset({*_session().udfs(), *_session().udwfs(), *builtin_aggregates()})
+
+
 def is_a(node: exp.Expr, *families: str) -> bool:
     """Return whether the type of `node` belongs to one of the `families`.
 

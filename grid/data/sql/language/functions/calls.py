@@ -1,13 +1,21 @@
-"""Finds the translation for each function call in a query."""
+"""Finds the translation for each function call in a query.
+
+A translation is registered with `templates` if it is a fixed piece of SQL, and with `function` if
+it must look at the arguments. A name may have both. Its function is then asked first.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
 from sqlglot import exp
 
+from grid.data.sql.errors import SqlError
+from grid.data.sql.language.dialect import build
+from grid.data.sql.language.engine import builtin_functions
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import MODIFIERS, whole_call
 
@@ -30,10 +38,40 @@ class Call:
             found += node.expressions if isinstance(node, exp.Distinct) else [node]
         return found
 
+    @property
+    def name(self) -> str:
+        """The function's name, in lower case."""
+        return self.node.name.lower()
+
+    def error(self, message: str) -> SqlError:
+        """Return an error that points at the function's name in the query."""
+        return self.context.error(message, self.node)
+
+    def counted(self, *counts: int) -> list[exp.Expr]:
+        """Return the arguments. Raises SqlError unless their number is one of `counts`."""
+        if len(self.arguments) not in counts:
+            *others, last = map(str, sorted(counts))
+            wanted = f"{', '.join(others)} or {last}" if others else last
+            noun = "argument" if wanted == "1" else "arguments"
+            raise self.error(f"{self.name} takes {wanted} {noun}, not {len(self.arguments)}")
+        return self.arguments
+
+    def plain(self, *counts: int) -> list[exp.Expr]:
+        """Return the arguments as `counted` does, and refuse the clauses of an aggregate call."""
+        if self.whole is not self.node or any(
+            isinstance(each, exp.Order | exp.Distinct) for each in self.node.expressions
+        ):
+            raise self.error(
+                f"{self.name} is no aggregate, so it can't have DISTINCT, ORDER BY, FILTER or OVER"
+            )
+        return self.counted(*counts)
+
 
 Translation: TypeAlias = Callable[[Call], exp.Expr | None]
 """A function that returns the replacement for `Call.whole`, or None to keep the call."""
 TRANSLATIONS: dict[str, Translation] = {}
+TEMPLATES: dict[str, dict[int, str]] = {}
+"""The templates of each function, by their number of arguments."""
 
 
 def function(*names: str) -> Callable[[Translation], Translation]:
@@ -46,6 +84,28 @@ def function(*names: str) -> Callable[[Translation], Translation]:
     return register
 
 
+def templates(table: Mapping[str, str | Sequence[str]]) -> None:
+    """Register functions that are translated by filling in a template in DataFusion's dialect.
+
+    A key has one or more names, separated by spaces. Its value has a template for each number of
+    arguments, which is the highest $N in the template: `{"lcase lowercase": "lower($1)"}`. A call
+    with another number is an error, unless DataFusion has a function of that name too.
+    """
+    for names, forms in table.items():
+        for form in [forms] if isinstance(forms, str) else forms:
+            count = max(map(int, re.findall(r"\$(\d+)", form)), default=0)
+            for name in names.split():
+                TEMPLATES.setdefault(name, {})[count] = form
+
+
+def _filled(call: Call) -> exp.Expr | None:
+    forms = TEMPLATES.get(call.name, {})
+    if not forms or (len(call.arguments) not in forms and call.name in builtin_functions()):
+        return None
+    arguments = call.plain(*forms)
+    return build(forms[len(arguments)], *arguments)
+
+
 @rule(exp.Anonymous, *MODIFIERS)
 def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
     node = whole
@@ -53,5 +113,7 @@ def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
         node = node.this
     if not isinstance(node, exp.Anonymous) or whole_call(node) is not whole:
         return None
-    translation = TRANSLATIONS.get(node.name.lower())
-    return translation(Call(node, whole, context)) if translation else None
+    call = Call(node, whole, context)
+    translation = TRANSLATIONS.get(call.name)
+    replacement = translation(call) if translation else None
+    return _filled(call) if replacement is None else replacement
