@@ -98,6 +98,10 @@ def test_rare_types_act_as_the_usual_ones() -> None:
     assert rows("FROM 'e.parquet'") == [("x",)]
 
 
+def entry(value: Any) -> Any:
+    return pa.MapArray.from_arrays([0, 1], ["k"], [value])
+
+
 @pytest.mark.parametrize(
     ("one", "other", "values"),
     [
@@ -114,6 +118,12 @@ def test_rare_types_act_as_the_usual_ones() -> None:
         ([None], [{"a": 1}], [None, {"a": 1}]),
         ([[{"a": 1}]], [[{"a": 0.5, "b": 2}]], [[{"a": 1, "b": None}], [{"a": 0.5, "b": 2}]]),
         ([{"a": 1}], [{"b": 2}], [{"a": 1, "b": None}, {"a": None, "b": 2}]),
+        (entry(1), entry(0.5), [[("k", 1)], [("k", 0.5)]]),
+        (
+            entry({"a": 1}),
+            entry({"b": 2}),
+            [[("k", {"a": 1, "b": None})], [("k", {"a": None, "b": 2})]],
+        ),
         ([{"Id": 1}], [{"ID": 2}], [{"Id": 1}, {"Id": 2}]),
     ],
 )

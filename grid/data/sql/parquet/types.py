@@ -132,7 +132,7 @@ def wider(one: Any, other: Any) -> Any:
     if all(types.is_timestamp(each) or types.is_date(each) for each in pair):
         times = list(filter(types.is_timestamp, pair))
         # A time without a zone counts as UTC, as it does in a query.
-        zones = [each.tz for each in times]
+        zones = [getattr(each, "tz", None) for each in pair]
         zone = zones[0] if len({*zones}) == 1 else "UTC"
         units = [each.unit for each in times]
         return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
@@ -202,6 +202,12 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
             return [] if kind == pa.string() else None
         is_uuid = kind == pa.uuid() or (kind, target) == (pa.binary(16), pa.string())
         return None if is_uuid or wider(queried(kind), target) is None else [(kind, target)]
+    # DataFusion adds missing fields to structs, but not to those inside a map.
+    if (
+        nested.shape(kind) == "map"
+        and len({len([*nested.leaves(one)]) for one in (kind, target)}) > 1
+    ):
+        return None
     found: list[tuple[Any, Any]] = []
     kinds = {each.name: each.type for each in nested.members(target)}
     for name, each in zip(names_in(kind, target), nested.members(kind), strict=True):
