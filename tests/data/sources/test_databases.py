@@ -117,6 +117,22 @@ def test_sqlite_empty_strings_among_numbers_are_null() -> None:
     query = "SELECT max(price), sum(n), sum(none), count(note) FROM t"
     assert rows(query, t="shop.db") == [(100.0, 17, None, 2)]
     check_filters("shop.db", "price > 50", "price IS NULL", "n != 7", "note = ''")
+    assert rows("SELECT id FROM t WHERE price != '' ORDER BY price", t="shop.db") == [(1,), (2,)]
+    assert rows("SELECT id FROM t WHERE '' = n", t="shop.db") == [(1,)]
+
+
+def test_sqlite_booleans_and_times_without_seconds() -> None:
+    sqlite("""CREATE TABLE t (id int, paid BOOLEAN, at DATETIME);
+        INSERT INTO t VALUES (1, 1, '2024-03-31 02:30:00'), (2, 0, NULL), (3, NULL, NULL)""")
+    for condition, wanted in {
+        "paid": 1,
+        "NOT paid": 2,
+        "paid = true AND id": 1,
+        "paid != true": 2,
+        "at::timestamp = '2024-03-31 02:30'": 1,
+        "at::timestamp = timestamptz '2024-03-31 04:30+02:00'": 1,
+    }.items():
+        assert rows(f"SELECT id FROM t WHERE {condition}", t="shop.db") == [(wanted,)], condition
 
 
 def test_sqlite_says_why_numbers_are_text_or_rounded(capsys: pytest.CaptureFixture[str]) -> None:

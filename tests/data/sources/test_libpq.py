@@ -61,11 +61,9 @@ def test_url_outranks_service_file_outranks_variables(
 
 @pytest.mark.real
 @pytest.mark.long
-@pytest.mark.parametrize("how", ["submit", pytest.param("connect", marks=pytest.mark.full)])
-def test_variables_reach_a_grid(postgres: Server, tmp_path: Path, how: str) -> None:
-    postgres.run("""CREATE OR REPLACE VIEW who AS SELECT 'public' AS s;
-        CREATE SCHEMA IF NOT EXISTS prod;
-        CREATE OR REPLACE VIEW prod.who AS SELECT current_setting('TimeZone') AS s""")
+def test_variables_reach_commands_jobs_and_sessions(postgres: Server, tmp_path: Path) -> None:
+    postgres.run("""CREATE VIEW who AS SELECT 'public' AS s; CREATE SCHEMA prod;
+        CREATE VIEW prod.who AS SELECT current_setting('TimeZone') AS s""")
     (tmp_path / "services").write_text(
         f"[shop]\nhost=127.0.0.1\nport={postgres.port}\nuser=ada\npassword={PASSWORD}\n"
     )
@@ -81,10 +79,7 @@ def test_variables_reach_a_grid(postgres: Server, tmp_path: Path, how: str) -> N
         peer = grid.home().start("--allow-network")
         runs(peer("sql", query, within_s=INSTALL_S, **variables), "s\nAsia/Tokyo\n")
         runs(peer("secret", "who", stdin=PASSWORD + "\n"), "")
-        if how == "submit":
-            done = peer("submit", "--network", peer.script(SCRIPT), within_s=INSTALL_S, **variables)
-        else:
-            # The peer installs all packages of this environment, which takes long.
-            session = peer.script("import grid\ngrid.connect(network=True)" + SCRIPT)
-            done = peer._command([sys.executable, session], **variables).finish(INSTALL_S)
-        runs(done, wanted)
+        script = peer.script(SCRIPT)
+        runs(peer("submit", "--network", script, within_s=INSTALL_S, **variables), wanted)
+        session = peer.script("import grid\ngrid.connect(network=True)" + SCRIPT)
+        runs(peer._command([sys.executable, session], **variables).finish(INSTALL_S), wanted)

@@ -10,6 +10,7 @@ query through these steps, and is the place to start reading:
    `operators.py` corrects arithmetic and comparisons, and `workarounds.py` and `outer_joins.py`
    avoid the bugs of DataFusion's optimizer. `rules.py` applies them, and a rule learns
    the type of an expression from `engine.py`.
+   `coercions.py` accepts values in place of another type, as other databases do.
 4. `dialect.py` writes the tree as text again.
 
 Importing sqlglot takes a tenth of a second, so other packages import these modules only inside

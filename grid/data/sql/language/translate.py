@@ -10,7 +10,15 @@ from sqlglot.errors import UnsupportedError
 from grid.data.sql.errors import SqlError
 
 # Importing a module registers its rules. The rules for one node are tried in this order.
-from grid.data.sql.language import functions, operators, outer_joins, parsing, rules, workarounds  # noqa: F401
+from grid.data.sql.language import (  # noqa: F401
+    coercions,
+    functions,
+    operators,
+    outer_joins,
+    parsing,
+    rules,
+    workarounds,
+)
 from grid.data.sql.language.dialect import write
 from grid.data.sql.language.engine import Engine
 from grid.data.sql.language.names import Resolver

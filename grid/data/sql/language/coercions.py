@@ -1,0 +1,51 @@
+"""Rules that convert values which other databases accept in place of another type.
+
+SQLite has no booleans, and its users write `WHERE active` for a column of 0 and 1. They also write
+`price != ''` to skip empty cells, which our readers turn into nulls. DataFusion refuses both, as
+well as a time without seconds.
+"""
+
+from __future__ import annotations
+
+import re
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, operand
+from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.rules import Context, rule
+
+_WITHOUT_SECONDS = re.compile(r"(\d{4}-\d\d-\d\d[ T]\d\d:\d\d)( ?(?:Z|[+-]\d\d(?::?\d\d)?))?")
+
+
+@rule(exp.EQ, exp.NEQ)
+def _equality(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Compare a number with the empty string, or an integer with a boolean."""
+    for one, other in ((node.this, node.expression), (node.expression, node.this)):
+        if other.is_string and not other.name and is_a(one, "number"):
+            return build("$1 IS NULL" if isinstance(node, exp.EQ) else "$1 IS NOT NULL", one)
+        if isinstance(other, exp.Boolean) and is_a(one, "integer"):
+            other.replace(cast(other.copy(), "INT"))
+    return None
+
+
+@rule(exp.Where, exp.Not, exp.And, exp.Or)
+def _condition(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Treat an integer column as true unless it is 0."""
+    for side in list(node.iter_expressions()):
+        if isinstance(side.unnest(), exp.Column) and is_a(side, "integer"):
+            side.replace(operand(build("$1 <> 0", side.copy())))
+    return None
+
+
+@rule(exp.Literal)
+def _seconds(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Complete '2024-03-31 02:30' if it is cast to a timestamp or compared with one."""
+    if not node.is_string or not (found := _WITHOUT_SECONDS.fullmatch(node.name)):
+        return None
+    parent = node.parent
+    if isinstance(parent, exp.Cast):
+        is_time = parent.to.is_type(*exp.DataType.TEMPORAL_TYPES)
+    else:
+        is_time = isinstance(parent, exp.Predicate) and is_a(parent.this, "timestamp")
+    return exp.Literal.string(f"{found[1]}:00{found[2] or ''}") if is_time else None
