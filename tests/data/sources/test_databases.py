@@ -34,6 +34,7 @@ FILTERS = [
     "id = 1 OR upper(name) = 'É'",
     "day < '2024-01-06' AND 2 >= id",
     "day > current_date",
+    "day::date >= timestamp '2024-03-01 00:00'",
     "name IN ('é', '日本') OR weight IS NULL",
     "price IS NULL",
     "id = 1 UNION ALL SELECT length(name) FROM t WHERE id = 4",

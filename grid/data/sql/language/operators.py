@@ -131,6 +131,11 @@ def _check_times(sides: list[exp.Expr], context: Context) -> None:
             if _unit(side) == "ns":
                 zone = f', "{zone}"' if (zone := type_of(side).tz) else ""
                 side.replace(build("arrow_cast($1, $2)", side.copy(), f"Timestamp(us{zone})"))
+        # DataFusion would convert a date to nanoseconds, whatever the unit of the timestamp.
+        if any(map(_unit, sides)):
+            for side in sides:
+                if is_a(side, "date"):
+                    side.replace(build("arrow_cast($1, $2)", side.copy(), "Timestamp(us)"))
 
 
 def _unit(node: exp.Expr) -> str:
