@@ -51,6 +51,7 @@ def test_uuids_are_text(monkeypatch: pytest.MonkeyPatch) -> None:
         (5000, [{"u": ID}, None], 1, "x"),
     ]
     assert rows(f"SELECT count(DISTINCT u), count(*) FROM 't' WHERE u <> '{ID}'") == [(5999, 5999)]
+    assert rows(f"SELECT n FROM 't/k=1' WHERE u = '{ID.upper()}'::UUID") == [(5000,)]
 
 
 def test_intervals_keep_their_months_in_every_format() -> None:
@@ -90,6 +91,7 @@ def test_rare_types_act_as_the_usual_ones() -> None:
     assert rows("SELECT sum(h), max(upper(j)), max(u), count(n) FROM 'a.parquet' WHERE u > -1") == [
         (2049.5, "{}", (1 << 64) - 1, 0)
     ]
+    assert rows("SELECT DISTINCT sum(n), avg(n) FROM 'a.parquet' GROUP BY j") == [(None, None)]
     # pyarrow can't write the logical type ENUM, so change the tags of a string in the footer.
     write("e.parquet", {"e": ["x"]}, store_schema=False)
     data = Path("e.parquet").read_bytes()

@@ -143,6 +143,14 @@ def _unit(node: exp.Expr) -> str:
     return str(type_of(node).unit) if is_a(node, "timestamp") else ""
 
 
+@rule(exp.Cast, exp.TryCast)
+def _uuid(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Translate a cast to UUID. A table's UUIDs are text in lower case."""
+    if node.args["to"].is_type("uuid"):
+        return call("lower", cast(node.this, "TEXT"))
+    return None
+
+
 @rule(exp.Dot)
 def _member(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Find the member of a struct in any case."""

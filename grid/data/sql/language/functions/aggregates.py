@@ -26,3 +26,12 @@ def _sum(call: Call) -> exp.Expr | None:
     value.replace(cast(value.copy(), "DECIMAL(28, 0)"))
     is_huge = isinstance(value, exp.Column) and value.name in (call.context.huge or ())
     return None if is_huge else cast(call.whole, kind)
+
+
+@function("avg")
+def _avg(call: Call) -> exp.Expr | None:
+    """Give a type to a column of nothing but nulls, which DataFusion can't average by groups."""
+    for value in call.arguments:
+        if is_a(value, "null"):
+            value.replace(cast(value.copy(), "DOUBLE"))
+    return None
