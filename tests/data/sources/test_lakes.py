@@ -71,7 +71,8 @@ def test_delta_columns_under_other_names() -> None:
     assert everything("lake") == [(1, True, "x")]
 
 
-def test_delta_deletion_vector_and_unknown_feature() -> None:
+def write_delta_with_deletion_vector() -> None:
+    """Write the ids 0 to 4, and delete 0 and 2 in a second commit."""
     from pyroaring import BitMap64
 
     write_delta(
@@ -98,6 +99,10 @@ def test_delta_deletion_vector_and_unknown_feature() -> None:
         {"remove": {"path": added["path"], "dataChange": True}},
         {"add": added | {"deletionVector": vector}},
     )
+
+
+def test_delta_deletion_vector_and_unknown_feature() -> None:
+    write_delta_with_deletion_vector()
     assert [row[0] for row in everything("lake")] == [1, 3, 4]
     assert len(everything("lake?as_of=2999-01-01")) == 5
     commit(

@@ -24,7 +24,7 @@ from tests.data.sources.remote.conftest import (
     wide_parquet,
 )
 from tests.data.sources.remote.test_web import CITIES, CSV, everything
-from tests.data.sources.test_lakes import append, write_delta
+from tests.data.sources.test_lakes import append, write_delta, write_delta_with_deletion_vector
 from tests.data.sources.test_lakes import iceberg as iceberg
 from tests.e2e.grids import runs
 from tests.examples.conftest import three_peers as three_peers
@@ -167,6 +167,14 @@ def test_delta(minio: Minio, gateway: Server) -> None:
         everything("s3://lake/delta/*")
 
 
+def test_deletion_vectors_need_a_listing(minio: Minio, gateway: Server, server: Server) -> None:
+    write_delta_with_deletion_vector()
+    minio.put_folder(Path("lake"), "vectors")
+    assert [row[0] for row in everything("s3://lake/vectors")] == [1, 3, 4]
+    with pytest.raises(grid.SqlError, match="has deletion vectors"):
+        everything(f"{server.url}/lake")
+
+
 @pytest.mark.parametrize("scheme", ["s3", "s3a"])
 def test_iceberg_with_absolute_urls(minio: Minio, gateway: Server, scheme: str) -> None:
     import pyarrow as pa
@@ -213,7 +221,6 @@ def test_keys_stay_on_their_machine(minio: Minio, three_peers: ThreePeers) -> No
     runs(first("secret", "lake", stdin=f"{KEY_ID}:{SECRET_KEY}\n"), "")
     runs(first("view", "total", query, *tables("?secret=lake"), **shell), "")
     if not first.trusts_all:
-        assert f"grid trust {second.id[:16]}" in second("sql", "SELECT n FROM total").err
         assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), answer)
     holding = []

@@ -71,8 +71,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
                 raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
             if kind != "files":
                 access.check_package(kind, name)
-                snapshot = delta.snapshot if kind == "delta" else iceberg.snapshot
-                return snapshot(_lake(kind, place, files), files)
+                return _snapshot(kind, place, files)
             if place.kind == "web":
                 found += [listing.Found(file, files.url, ()) for file in files.values()]
             elif travel := [key for key in urls.TRAVEL if key in place.options]:
@@ -85,12 +84,21 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
         return of_files(name, found, query, reader)
 
 
-def _lake(kind: str, place: Place, files: Folder) -> Place:
-    """Return the place of a lake table in the form that `delta.py` and `iceberg.py` expect."""
+def _snapshot(kind: str, place: Place, files: Folder) -> Table:
+    """Return the version of a Delta or Iceberg table that `place` names."""
     url, _, query = place.path.partition("?")
     options = place.options | urls.options_of(query.split("&"))
     travel = {key: options[key] for key in urls.TRAVEL if key in options}
-    return checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), travel))
+    lake = checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), travel))
+    try:
+        return (delta.snapshot if kind == "delta" else iceberg.snapshot)(lake, files)
+    except SqlError as error:
+        if place.kind == "web" and "deletion_vector_" in str(error):
+            raise SqlError(
+                f"{files.url} has deletion vectors, whose files a web server can't list. "
+                "Read the table with s3://, or download it"
+            ) from None
+        raise
 
 
 def _file(place: Place, url: str) -> grid.File:
