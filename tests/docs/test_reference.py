@@ -13,7 +13,7 @@ from grid.ipc import script_header
 from tests.docs import markdown
 from tests.upgrade import snapshot
 
-INTERNAL_VARIABLES = {"GRID_UMASK"}
+INTERNAL_VARIABLES = {"GRID_LIBPQ", "GRID_S3_ENDPOINT", "GRID_S3_REGION", "GRID_UMASK"}
 
 
 def sections(page: str) -> dict[str, str]:
