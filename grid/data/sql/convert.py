@@ -3,10 +3,11 @@
 Converting first has three advantages: column types are inferred from all rows rather than a sample,
 the columns of different files are matched by name, and the planner knows the table's size.
 
-The files are divided into shares of about `TASK_BYTES`, and each task converts one share. The task
-infers the column types from its share. The script then combines these types into one schema. Any
-task that used a different schema runs again. For example, if a column has integers in one share and
-floats in another, the first share is converted again with floats.
+The files are divided into shares of about `TASK_BYTES`, and each task converts one share with the
+types that its rows suggest. It also returns its evidence about each column. The script combines the
+evidence and decides for the whole table (`reading/columns.py`). Any task that decided otherwise
+runs again. For example, if a column has integers in one share and floats in another, the first
+share is converted again with floats.
 
 A large text file is cut at line ends. If a cut may have fallen inside a quoted value, the
 conversion starts again with whole files.
@@ -14,16 +15,18 @@ conversion starts again with whole files.
 
 from __future__ import annotations
 
-import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import grid
 from grid.data.sql import formats, progress, readers, text
-from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
-from grid.data.sql.reading import blocks, csv_files, json_files, schemas
+from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
+from grid.data.sql.reading.columns import Evidence, Reading
+from grid.data.sql.reading.notations import ORDERS
+from grid.data.sql.reading.options import OF_871222D, of_csv
+from grid.data.sql.reading.share import Share, read_share
 from grid.data.sql.table import Table, check_spelling
 
 TASK_BYTES = 32 << 20
@@ -39,10 +42,11 @@ takes as long as parsing this many bytes.
 """
 COMPRESSION_RATIO = 4
 """The factor by which a compressed file is assumed to expand."""
+CSV = ("csv", "tsv")
 
 
 class Converted(NamedTuple):
-    """The result of converting one share: the schema that its rows need, and the Parquet file.
+    """The result of `read_files`: the schema that a share's rows need, and the Parquet file.
 
     `file` is None if later rows didn't fit the schema with which the task began to write.
     """
@@ -65,6 +69,7 @@ def to_table(
     table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
     `read_csv(...)`. Raises SqlError if the files can't be read or don't fit together.
     """
+    options = of_csv(options or {}) if kind in CSV else options
     whole = [
         Chunk(
             file,
@@ -74,47 +79,104 @@ def to_table(
         )
         for at, file in enumerate(files)
     ]
+    if kind in CSV and (len(whole) > 1 or isinstance((options or {}).get("types"), list)):
+        whole = _with_known_names(whole)
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole)) > TASK_BYTES:
-        columns, rows = text.columns(query), text.rows(query)
-        whole = [chunk._replace(columns=columns, rows=rows) for chunk in whole]
+        needed, rows = text.columns(query), text.rows(query)
+        whole = [chunk._replace(columns=needed, rows=rows) for chunk in whole]
     try:
         return _converted(name, [chunk for each in whole for chunk in _cut(each)])
     except CutInQuotes:
         return _converted(name, whole)
 
 
+def _with_known_names(chunks: list[Chunk]) -> list[Chunk]:
+    """Tell all CSV files the first one's column names, and apply a list of types to those."""
+    with blocks.explaining(chunks[0]):
+        names = csv_files.layout_of(chunks[0])[0].names
+    options = dict(chunks[0].options or {})
+    if isinstance(types := options.get("types"), list):
+        if len(types) > len(names):
+            raise SqlError(
+                f"{len(types)} types are given, but {chunks[0].file.name} has {len(names)} columns"
+            )
+        options["types"] = dict(zip(names, types, strict=False))
+    first, *others = (chunk._replace(options=options) for chunk in chunks)
+    return [first, *(chunk._replace(known=names) for chunk in others)]
+
+
 def _converted(name: str, chunks: list[Chunk]) -> Table:
-    """Convert the chunks in tasks, and repeat each task that didn't use the table's final
-    schema.
-    """
-    shares, read = list(_shares(chunks)), progress.Named("read", read_files)
+    """Convert the chunks in tasks, and repeat each task that the whole table has overruled."""
+    import pyarrow as pa
+
+    shares, read = list(_shares(chunks)), progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
-    schema = _widest([result.schema for result in results], chunks[0].kind)
-    if not len(schema):
+    evidence, options = _combined(results), chunks[0].options or {}
+    if not evidence:
         raise SqlError(f"{name} is empty: it has no columns")
+    if not chunks[0].columns:
+        _check_named_columns(name, options, evidence)
+    rules = {column: columns.rules_of(column, options) for column in evidence}
+    # If the table's other dates all put the day first, or all the month, so does a doubtful column.
+    orders = [known.reading(rules[column]).notation for column, known in evidence.items()]
+    usual = [order for order in ORDERS if order in orders]
+    readings = {
+        column: known.reading(rules[column], usual[0] if len(usual) == 1 else None)
+        for column, known in evidence.items()
+    }
+    why_text, remarks = findings.explained(
+        name,
+        chunks[0].kind,
+        evidence,
+        readings,
+        {column: each.kind for column, each in rules.items()},
+        [note for result in results for note in result.notes],
+        options,
+    )
+    given = pa.schema(
+        columns.guessed(column) if evidence[column].is_text else pa.field(column, each.kind)
+        for column, each in readings.items()
+    )
     again = [
-        at for at, result in enumerate(results) if result.file is None or result.schema != schema
+        at
+        for at, result in enumerate(results)
+        if result.file is None or [*result.readings.items()] != [*readings.items()]
     ]
-    for at, result in zip(
-        again, grid.map(read, [shares[at] for at in again], [schema] * len(again)), strict=True
-    ):
+    repeated = grid.map(
+        read, [shares[at] for at in again], [readings] * len(again), [given] * len(again)
+    )
+    for at, result in zip(again, repeated, strict=True):
         if result.file is None:
             raise SqlError(
                 f"the columns of {shares[at][0].file.name} don't fit those of the other files of "
                 f"{name}"
             )
         results[at] = result
-    return Table([result.file for result in results if result.file is not None])
+    files = [result.file for result in results if result.file is not None]
+    return Table(files, why_text=why_text, remarks=remarks)
 
 
-def _widest(found: list[Any], kind: str) -> Any:
-    # Column names that differ only in case are normally an error. JSON is exempt, because its rows
-    # need not all have the same keys.
-    if kind != "json":
-        check_spelling(found)
-    return schemas.widest(found)
+def _combined(shares: list[Share]) -> dict[str, Evidence]:
+    evidence: dict[str, Evidence] = {}
+    for share in shares:
+        names = schemas.respelled([*share.evidence], evidence)
+        for name, known in zip(names, share.evidence.values(), strict=True):
+            evidence[name] = evidence.get(name, Evidence()) + known
+    return evidence
+
+
+def _check_named_columns(name: str, options: dict[str, Any], found: Collection[str]) -> None:
+    """Raise SqlError if an option is about a column that the table `name` doesn't have."""
+    known = {*map(schemas.folded, found)}
+    for key in ("types", "dateformat", "timestampformat"):
+        for column in options[key] if isinstance(options.get(key), dict) else ():
+            if schemas.folded(column) not in known:
+                raise SqlError(
+                    f"the option {key} names the column {column}, but {name} has only "
+                    f"{', '.join(found)}"
+                )
 
 
 def _cut(chunk: Chunk) -> Iterator[Chunk]:
@@ -128,13 +190,15 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
     ):
         yield chunk
         return
+    layout = None
+    if chunk.kind in CSV:
+        with blocks.explaining(chunk):
+            layout, can_cut = csv_files.layout_of(chunk)
     with file.open("rb") as data:
         first = data.readline(readers.BLOCK_BYTES)
-        is_header = (
-            first.endswith(b"\n") and first.strip() and not csv_files.DELIMITER_LINE.match(first)
-        )
-        is_record = json_files.is_record if chunk.kind == "json" else csv_files.is_record
-        if not is_header or not is_record(first):
+        if chunk.kind not in CSV:
+            can_cut = first.endswith(b"\n") and json_files.is_record(first)
+        if not can_cut:
             yield chunk
             return
         start = 0
@@ -142,7 +206,10 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
             data.seek(min(start + TASK_BYTES, file.size))
             data.readline()
             yield chunk._replace(
-                file=file.part(start, data.tell() - start), first_line=first, start=start
+                file=file.part(start, data.tell() - start),
+                first_line=first,
+                start=start,
+                layout=layout,
             )
             start = data.tell()
 
@@ -168,41 +235,24 @@ def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:
 
 
 def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
-    """Store the rows of `chunks` as one Parquet file. This function runs as a task.
+    """Convert a share for a leader of release 871222d, which sends this function as a task.
 
-    The file has the given `schema`, or by default the schema of the first block of rows. If a later
-    block doesn't fit, the task stops writing but keeps reading. It then returns no file, only a
-    schema that fits all rows.
+    The file has the given `schema`, or by default the schema that the share's rows need.
     """
-    with local.scratch() as folder:
-        import pyarrow as pa
+    import pyarrow as pa
 
-        read = (block for chunk in chunks for block in blocks.read(chunk, schema))
-        head = list(itertools.islice(read, 1))
-        written = needed = (
-            schemas.widest([block.schema for block in head]) if schema is None else schema
-        )
-        is_whole = True
-
-        def batches() -> Iterator[Any]:
-            nonlocal needed, is_whole
-            for block in itertools.chain(head, read):
-                if block.schema != needed:
-                    needed = _widest([needed, block.schema], chunks[0].kind)
-                is_whole = (
-                    is_whole
-                    and needed == written
-                    and (schema is not None or block.schema == written)
-                )
-                if is_whole:
-                    yield from schemas.conformed(block, written).to_batches()
-
-        try:
-            formats.write_parquet(
-                pa.RecordBatchReader.from_batches(written, batches()), folder / "rows.parquet"
-            )
-        except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
-            raise SqlError(f"can't read {chunks[0].file.name}: {error}") from None
-        return Converted(
-            needed, grid.store(folder / "rows.parquet", move=True) if is_whole else None
-        )
+    if schema is not None:
+        decided = {each.name: Reading(each.type) for each in schema}
+        return Converted(schema, read_share(chunks, decided, schema).file)
+    share = read_share(chunks)
+    kinds = {
+        name: known.reading(columns.rules_of(name, OF_871222D)).kind
+        for name, known in share.evidence.items()
+    }
+    # That release would make two columns of names that differ in case between files.
+    if chunks[0].kind != "json":
+        late = [
+            pa.schema({name: kind}) for name, kind in kinds.items() if name not in share.readings
+        ]
+        check_spelling([pa.schema({name: kinds[name] for name in share.readings}), *late])
+    return Converted(pa.schema(kinds), share.file)

@@ -39,6 +39,7 @@ from grid.data.sql.engine import local, refit
 from grid.data.sql.errors import SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
+from grid.data.sql.reading.advice import advising
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
@@ -83,6 +84,11 @@ def sql(text: str, /, **tables: Any) -> Result:
     DataFusion is not installed.
     """
     found = _tables(text, tables)
+    with advising(text, found):
+        return _run_within_memory(text, found)
+
+
+def _run_within_memory(text: str, found: dict[str, Table]) -> Result:
     for frugal in (False, True):
         try:
             return refit.retried(functools.partial(_run, text, found, frugal), found)

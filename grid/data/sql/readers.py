@@ -15,7 +15,7 @@ import grid
 from grid.data.sql import formats
 
 BLOCK_BYTES = 2 << 20
-"""The number of bytes that are parsed at once. No row of a CSV file may be longer."""
+"""The number of bytes that are parsed at once."""
 
 
 class CutInQuotes(Exception):
@@ -43,6 +43,21 @@ class Chunk(NamedTuple):
 
     None means that a leader of release 871222d sent the chunk. It must then be read by that
     release's rules, because its other chunks may be read by peers of that release.
+    """
+    layout: Any = None
+    """The `Layout` of the whole CSV file, if this chunk is only a part of it."""
+    known: tuple[str, ...] = ()
+    """The column names of the table's first CSV file. They serve files that have no header."""
+
+
+class Note(NamedTuple):
+    """A warning that a reader yields among its blocks. One of each kind is printed for a table."""
+
+    kind: str
+    file: str
+    text: str
+    """A sentence without its subject, which is the file. A note of the kind "layout" is no warning,
+    but has the options that describe the file.
     """
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from grid.api.files import File
 from grid.data.sql.errors import SqlError
@@ -30,6 +30,17 @@ class Reader:
 
     A value is a string, a number, a boolean, None, or a list or dict of such values.
     """
+
+
+class Remark(NamedTuple):
+    """A sentence about a guess that was made while a table was read."""
+
+    text: str
+    when: str = "always"
+    """The queries for which it is printed: "always", those in which `column` is "used" or is
+    "compared" by order, or those in which the table is "described".
+    """
+    column: str = ""
 
 
 @dataclass(frozen=True)
@@ -65,6 +76,7 @@ class Table:
     """A sentence for each column that is text although the user may expect another type. It names
     the column, the table and the cause. A `Table` that an earlier release made lacks this field.
     """
+    remarks: tuple[Remark, ...] = ()
 
     def path(self, index: int) -> str:
         """Return the name by which a message refers to the entry of `files` with this index."""

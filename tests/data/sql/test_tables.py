@@ -147,10 +147,7 @@ def test_sum_of_a_column_goes_beyond_64_bits() -> None:
     ("contents", "said"),
     [
         (['a,b\n1,"x\n2,y\n'], 'never closed: "x'),
-        (["a\nü\n".encode("cp1252")], "iconv -f WINDOWS-1252"),
-        (["a\nü\n".encode("utf-16")], "iconv -f UTF-16"),
         ([b"PK\x03\x04"], "is a ZIP archive"),
-        (["id\n1\n", "ID\n2\n"], "id in some files and ID in others"),
     ],
 )
 def test_files_that_would_be_misread_are_refused(contents: list[Any], said: str) -> None:

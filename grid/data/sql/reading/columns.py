@@ -1,19 +1,27 @@
-"""Decides the types of columns that a file holds as text."""
+"""Decides the type of each column for a whole table, although no task sees all of its rows.
+
+Each block of rows yields `Evidence`: the notations that fit all its values (`notations.py`), each
+with the narrowest type that holds them. Combining evidence intersects the notations and widens the
+types. The outcome therefore doesn't depend on how the rows are divided into blocks, files or tasks.
+A block without values, such as one that has only `NA`, rules nothing out.
+
+For example, a block with `1,500` allows a decimal comma and a thousands comma. If another block has
+`2,5`, only the decimal comma remains. If none does, the column is ambiguous and stays text.
+"""
 
 from __future__ import annotations
 
-import contextlib
-from typing import Any
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
-TRIED_ROWS = 16
-"""A type is tried on this many values before the whole column is cast. A cast that fails on a whole
-block is slow.
-"""
-MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
-"""The markers that R, Excel, Python and databases write for a missing value."""
-_NO_NUMBER = r"(?m)^[-+]?0[0-9xX]|^\+[0-9]{8,}$"
-"""Matches values that only look like numbers, such as 007, 0x1F and phone numbers."""
-_NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
+from grid.data.sql.errors import SqlError
+from grid.data.sql.reading import notations, schemas, times
+from grid.data.sql.reading.notations import COMMA, ORDERS, PLAIN, POINT, Calendar, Digits, Notation
+from grid.data.sql.reading.options import arrow_type
+
+SAMPLED_CELLS = 32
+"""The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
 
 
 def guessed(name: str, only_times: bool = False) -> Any:
@@ -26,61 +34,258 @@ def guessed(name: str, only_times: bool = False) -> Any:
     return pa.field(name, pa.string(), metadata={"guess": "times" if only_times else "all"})
 
 
-def _trimmed(texts: Any) -> Any:
-    """Strip whitespace from the values, and replace the markers in `MISSING` with null."""
+def is_guessed(column: Any) -> bool:
+    """Return whether the Arrow field `column` was made by `guessed`."""
+    return b"guess" in (column.metadata or ())
+
+
+class Cell(NamedTuple):
+    """A value that a message can quote."""
+
+    text: str
+    file: str
+    row: int | None
+    """The number of its row below the header, or None if the task didn't read the file's start."""
+
+
+class Reading(NamedTuple):
+    """The decision about a column: its type, and the notation in which its text is parsed."""
+
+    kind: Any
+    notation: Notation = PLAIN
+
+
+class Rules(NamedTuple):
+    """The choices that a table's options leave for one column."""
+
+    notations: tuple[Notation, ...]
+    """The allowed notations, best first."""
+    kind: Any
+    """The type that the user has demanded, or None."""
+    missing: tuple[str, ...]
+
+
+def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
+    """Return the rules that the checked `options` of a call such as `read_csv` give a column."""
+    import pyarrow as pa
+
+    def own(key: str) -> Any:
+        value = options.get(key)
+        if not isinstance(value, dict):
+            return value
+        similar = (
+            each for key, each in value.items() if schemas.folded(key) == schemas.folded(name)
+        )
+        return value.get(name) or next(similar, None)
+
+    kind = arrow_type(own("types")) if own("types") else None
+    if kind is None and options.get("all_varchar"):
+        kind = pa.string()
+    missing = ("",) if "nullstr" in options else notations.MISSING
+    if kind == pa.string() or options.get("verbatim"):
+        return Rules(() if kind else (PLAIN,), kind, missing)
+    plain, numbers = PLAIN, notations.NUMBERS
+    if "decimal_separator" in options or "thousands" in options:
+        decimal = options.get("decimal_separator", "," if options.get("thousands") == "." else ".")
+        usual = COMMA.thousands if decimal == "," else ""
+        plain = notations.Plain(has_floats=decimal == ".")
+        numbers = (Digits(decimal, options.get("thousands", usual)),)  # type: ignore[assignment]
+    patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
+    given = [Calendar(times.order_of(each), each) for each in patterns]
+    dates = notations.DATES[:1] if any(each.order for each in given) else notations.DATES
+    return Rules((*given, plain, *numbers, *dates), kind, missing)
+
+
+@dataclass(frozen=True)
+class Evidence:
+    """The knowledge about a column that some of its rows give."""
+
+    kinds: dict[Notation, Any] | None = None
+    """The notations that fit, best first, with their types. None means that no value was seen."""
+    is_text: bool = False
+    """True if some rows came as text that is to be parsed."""
+    has_markers: bool = False
+    has_huge: bool = False
+    """True if an integer has 19 digits. It is probably a key, which a float would garble."""
+    example: Cell | None = None
+    """The last value that ruled out some notations but not all, or else the first value."""
+    culprit: Cell | None = None
+    """The value that ruled out the last notation."""
+    resembles_values: bool = False
+    """True if most values of some block look like numbers or dates."""
+    sorts_as_text: bool = True
+    """False unless the values seem to be codes of one length, such as 01234."""
+    old_year: Cell | None = None
+    """A date whose two-digit year may belong to the previous century."""
+
+    def __add__(self, other: Evidence) -> Evidence:
+        import pyarrow as pa
+
+        kinds, has_huge = self.kinds, self.has_huge or other.has_huge
+        example, culprit = self.example or other.example, self.culprit or other.culprit
+        if kinds is None or other.kinds is None:
+            kinds = other.kinds if kinds is None else kinds
+        else:
+            wider = {
+                n: schemas.wider(k, other.kinds[n]) for n, k in kinds.items() if n in other.kinds
+            }
+            unfit = (pa.string(), pa.float64()) if has_huge else (pa.string(),)
+            kinds = {notation: kind for notation, kind in wider.items() if kind not in unfit}
+            if not kinds:
+                culprit = culprit or other.example
+            elif len(kinds) < len(self.kinds or ()):
+                example = other.example or example
+        return Evidence(
+            kinds,
+            self.is_text or other.is_text,
+            self.has_markers or other.has_markers,
+            has_huge,
+            example,
+            culprit,
+            self.resembles_values or other.resembles_values,
+            self.sorts_as_text and other.sorts_as_text,
+            self.old_year or other.old_year,
+        )
+
+    @property
+    def rivals(self) -> list[Notation]:
+        """The notations that fit equally well but give different values. There may be none."""
+        fitting = [*(self.kinds or ())]
+        group = next(
+            (each for each in (ORDERS, (POINT, COMMA)) if fitting[:1] and fitting[0] in each), ()
+        )
+        rivals = [notation for notation in fitting if notation in group]
+        return rivals if len(rivals) > 1 else []
+
+    def reading(self, rules: Rules, usual: Notation | None = None) -> Reading:
+        """Return how to read the column. The notation `usual` wins if it is among the rivals."""
+        import pyarrow as pa
+
+        if self.kinds is None:
+            # A column of nothing but markers remains text, since "NA" may mean North America.
+            return Reading(rules.kind or (pa.string() if self.has_markers else pa.null()))
+        if not self.kinds or (self.rivals and usual not in self.rivals):
+            return Reading(pa.string())
+        notation = usual if usual and self.rivals else next(iter(self.kinds))
+        return Reading(self.kinds[notation], notation)
+
+
+def examined(
+    known: Evidence, values: Any, column: Any, rules: Rules, file: str, row: int | None
+) -> tuple[Evidence, dict[Notation, Any]]:
+    """Add one block's `values` of the Arrow field `column` to the evidence that is `known`.
+
+    `row` is the number of the block's first row in `file`. Returns the new evidence, and the parsed
+    values in each notation that fits the block.
+    """
     import pyarrow as pa
     import pyarrow.compute as pc
 
+    allowed = [each for each in rules.notations if known.kinds is None or each in known.kinds]
+    if not is_guessed(column):
+        if pa.types.is_null(values.type):
+            return known, {}
+        kind = rules.kind or schemas.wider(pa.null(), values.type)
+        kinds = {each: kind for each in allowed if kind != pa.string() and each.keeps(kind)}
+        return known + Evidence(kinds), {}
+    known = known if known.is_text else replace(known, is_text=True)
+    if known.kinds == {} or values.null_count == len(values):
+        return known, {}
+    if (texts := _trimmed(values, rules)).null_count == len(texts):
+        return known + Evidence(has_markers=True), {}
+    only_times = column.metadata[b"guess"] == b"times" and rules.kind is None
+
+    def add(part: Any) -> tuple[Evidence, dict[Notation, Any]]:
+        found = notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
+        if found is None:
+            return known, {}
+        found = {n: v for n, v in found.items() if not only_times or pa.types.is_temporal(v.type)}
+        best = next(iter(found.values()), texts)
+        limits = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
+        kinds = {notation: each.type for notation, each in found.items()}
+        return known + Evidence(kinds, has_huge=any(abs(n) >= 10**18 for n in limits)), found
+
+    def cell(at: int) -> Cell:
+        return Cell(texts[at].as_py(), file, None if row is None else row + at)
+
+    evidence, found = add(texts)
+    kinds = evidence.kinds or {}
+    first = pc.index(texts.is_valid(), True).as_py()
+    if known.kinds is None:
+        evidence = replace(evidence, example=cell(first))
+    if not kinds or known.kinds is None:
+        present = texts.drop_null()
+        sample = present.take(
+            [*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]
+        ).to_pylist()
+        likely = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
+        are_codes = all(map(str.isdigit, sample)) and len({*map(len, sample)}) == 1
+        evidence = replace(
+            evidence,
+            resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
+            sorts_as_text=known.sorts_as_text and are_codes,
+        )
+    has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
+    is_notable = evidence.resembles_values or rules.kind is not None
+    if has_narrowed and PLAIN not in kinds and is_notable and allowed:
+        # Find the value that made the difference, by bisecting the block.
+        low, high = first, len(texts) - 1
+        while low < high:
+            middle = low if low == first else min((low + high) // 2, 4 * low)
+            if len(add(texts[: middle + 1])[0].kinds or ()) == len(kinds):
+                high = middle
+            else:
+                low = middle + 1
+        blamed = {"example" if kinds else "culprit": cell(low)}
+        evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
+    elif not kinds:
+        evidence = replace(evidence, culprit=cell(first))
+    best = next(iter(kinds), PLAIN)
+    if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
+        evidence = replace(evidence, old_year=_old_year(found[best], cell))
+    return evidence, found
+
+
+def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
+    """Return the latest date if it has a two-digit year that other programs read as 19xx."""
+    import pyarrow.compute as pc
+
+    latest = pc.max(moments)
+    year = latest.cast("string").as_py()[:4]
+    if not "2030" <= year <= "2068" or not year.isdigit():
+        return None
+    found = cell(pc.index(moments, latest).as_py())
+    return None if year in found.text else found
+
+
+def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, Any]) -> Any:
+    """Parse a block's text `values` by `reading`. `found` is the second result of `examined`.
+
+    Raises SqlError if they don't fit, which means that the file has changed since it was examined.
+    """
+    import pyarrow as pa
+
+    if reading.kind == pa.string():
+        return values
+    if (known := found.get(reading.notation)) is not None and known.type == reading.kind:
+        return known
+    if (texts := _trimmed(values, rules)).null_count == len(texts):
+        return pa.nulls(len(texts), reading.kind)
+    if not (parsed := notations.parsed(texts, [reading.notation], reading.kind)):
+        raise SqlError(
+            f"values such as {texts.drop_null()[0]} don't fit their column's type, {reading.kind}. "
+            "Choose another with the option types, as in read_csv(…, types = {'day': 'VARCHAR'})"
+        )
+    return parsed[reading.notation]
+
+
+def _trimmed(texts: Any, rules: Rules) -> Any:
+    """Strip whitespace from the values, and replace the markers of missing values with null."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    if isinstance(texts, pa.ChunkedArray):
+        texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
     trimmed = pc.ascii_trim_whitespace(texts)
-    is_missing = pc.is_in(trimmed, pa.array(MISSING))
+    is_missing = pc.is_in(trimmed, pa.array(rules.missing))
     return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed
-
-
-def cast(texts: Any, kind: Any) -> Any:
-    return (
-        texts
-        if kind == texts.type or texts.null_count == len(texts)
-        else _trimmed(texts).cast(kind)
-    )
-
-
-def inferred(texts: Any) -> Any:
-    """Cast a column of strings to the first type that fits all its values, or leave it as text."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    if texts.null_count == len(texts):
-        return pa.nulls(len(texts))
-    bare = _trimmed(texts)
-    # A column that has only markers from `MISSING` remains text, since "NA" may mean North America.
-    if not len(first := bare.drop_null()[:TRIED_ROWS]):
-        return texts
-    times = [
-        pa.date32(),
-        *(pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")),
-    ]
-    # Each type is paired with a pattern. Values that match the pattern must remain text, even if
-    # they could be cast to the type.
-    for kind, unless in {
-        pa.int64(): _NO_NUMBER,
-        pa.float64(): _NO_FLOAT,
-        pa.bool_(): "[01]",
-        **dict.fromkeys(times, ""),
-    }.items():
-        with contextlib.suppress(pa.ArrowInvalid):
-            first.cast(kind)
-            if (
-                not unless
-                or not pc.any(pc.match_substring_regex(_as_one_string(bare), unless)).as_py()
-            ):
-                return bare.cast(kind)
-    return texts
-
-
-def _as_one_string(texts: Any) -> Any:
-    """Join the values with newlines, because searching one long string is many times faster."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    values = texts.drop_null()
-    return pc.binary_join(pa.ListArray.from_arrays([0, len(values)], values), "\n")

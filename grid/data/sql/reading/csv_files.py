@@ -1,103 +1,226 @@
-"""Reads CSV and TSV files."""
+"""Reads CSV and TSV files as blocks of text columns.
+
+`csv_layout.py` guesses each file's layout, and `csv_text.py` supplies well-formed rows, which Arrow
+parses. Empty rows and repetitions of the header are left out, and an empty field is null. Whatever
+was left out or repaired is reported in a `Note`.
+"""
 
 from __future__ import annotations
 
-import csv
-import io
+import functools
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-import grid
-from grid.data.sql import readers
-from grid.data.sql.readers import Chunk, CutInQuotes, opened
-from grid.data.sql.reading import columns
-from grid.data.sql.reading.schemas import conformed
+from grid.data.sql.readers import Chunk, Note, opened
+from grid.data.sql.reading import columns, csv_layout, csv_text
+from grid.data.sql.reading.csv_layout import Layout
+from grid.data.sql.reading.csv_text import Tell, shown
+from grid.data.sql.reading.options import OF_871222D, literal
+from grid.data.sql.reading.schemas import folded
 
-DELIMITERS = "\t;,|"
-"""The candidates for a CSV delimiter. If two are equally frequent in the header, the one that comes
-first in this string wins. The header `name;price, net` is therefore split at `;`.
-"""
-DELIMITER_LINE = re.compile(rb"(?:\xef\xbb\xbf)?sep=([\t -~])\r?\n")
-"""Matches a line such as `sep=;`. Files exported for Excel declare their delimiter in this way."""
+WARNINGS = {
+    "encoding": "is not UTF-8, so it was read as Windows-1252: '{}'. To name its encoding, write "
+    "read_csv(…, encoding = 'windows-1252')",
+    "quote": "has a stray quote, which was kept in its value: {}. If no value is in quotes, write "
+    "read_csv(…, quote = '')",
+    "joined": "has quotes that join lines which look like whole rows: {}. If they are rows, write "
+    "read_csv(…, quote = ''), and otherwise quote = '\"'",
+    "empty": "has rows of empty fields, which were left out. To choose, write "
+    "read_csv(…, keep_empty_rows = true) or false",
+    "repeated": "repeats its header further down, and those rows were left out",
+    "total": "ends with a row that may hold totals, but was read as data: '{}'. Leave it out with "
+    "WHERE, or remove it",
+}
+_TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?):?")
+_UNIT_SEPARATOR = "\x1f"
 
 
-def is_record(line: bytes) -> bool:
-    """Return whether the quotes in `line` are balanced."""
-    return line.count(b'"') % 2 == 0
+def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
+    """Return the layout of a whole file, and whether the file can be cut after any LF byte."""
+    with opened(chunk.file) as data:
+        head = data.read(csv_layout.SAMPLE_BYTES)
+    options = chunk.options or {}
+    with opened(chunk.file) as data:
+        lines = csv_text.lines(
+            data, options.get("encoding", ""), lambda kind, text: None, csv_layout.SAMPLE_BYTES
+        )
+        layout, _ = csv_layout.guess(lines, chunk.kind, options, chunk.known)
+    encoding = options.get("encoding") or csv_text.encoding_of(head) or "utf-8"
+    has_lines = head.count(b"\n") > layout.skip + layout.header.count(b"\n")
+    return layout, has_lines and b"\0" not in "\n".encode(encoding)
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    """Yield the rows of `chunk` as tables of text, followed by notes."""
     import pyarrow as pa
+
+    options = OF_871222D if chunk.options is None else chunk.options
+    verbatim, told = options.get("verbatim", False), dict[str, bytes]()
+    tell: Tell = told.setdefault  # type: ignore[assignment]
+    encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
+    lines, layout = csv_text.lines(data, options.get("encoding", ""), tell), chunk.layout
+    if not chunk.start:
+        layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.known)
+        lines = csv_layout.without_lines(lines, len(layout.header.splitlines()))
+    elif layout is None:
+        header = chunk.first_line.decode("utf-8-sig").encode()
+        layout, _ = csv_layout.guess(iter([header]), chunk.kind, options)
+    if not layout.names:
+        return
+    wanted = {*map(folded, chunk.columns)}
+    kept = [name for name in layout.names if not wanted or folded(name) in wanted]
+    kept = kept or [layout.names[0]]
+    unnamed = layout.names[len(layout.names) - layout.unnamed :]
+
+    def notes() -> Iterator[Note]:
+        said = {kind: WARNINGS[kind].format(shown(told[kind])) for kind in WARNINGS if kind in told}
+        for kind, text in (said | layout.doubts).items():
+            yield Note(kind, chunk.file.name, text)
+
+    def marked(table: Any) -> Any:
+        names = [n for n in kept if n not in unnamed or table[n].null_count < len(table)]
+        names = names or kept
+        return pa.table([table[n] for n in names], pa.schema(map(columns.guessed, names)))
+
+    table, block = pa.schema(map(columns.guessed, kept)).empty_table(), b""
+    is_empty = True
+    for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
+        is_empty = False
+        if "lines" in told and "joined" not in told and "quote" not in options:
+            _check_joined(block, layout, tell)
+        rows = marked(_table(block, layout, kept, options, tell))
+        yield from notes()
+        yield rows
+    if is_empty:
+        yield marked(table)
+    last = block[-csv_layout.SAMPLE_BYTES :].rstrip(b"\r\n \t,;|").splitlines()[-1:]
+    cells = [
+        each.decode(errors="replace").strip() for row in last for each in layout.syntax.fields(row)
+    ]
+    if _TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
+        tell("total", last[0])
+    yield from notes()
+    guessed = {
+        "header": bool(layout.header),
+        "delim": layout.syntax.delim + " " * layout.is_padded,
+        "skip": layout.skip,
+        "quote": layout.syntax.quote,
+        "escape": layout.syntax.escape or layout.syntax.quote,
+        "encoding": encoding or ("windows-1252" if "encoding" in told else "utf-8"),
+    }
+    if not chunk.start:
+        said = ", ".join(f"{key} = {literal(value)}" for key, value in guessed.items())
+        yield Note("layout", chunk.file.name, said)
+
+
+def _table(
+    block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any], tell: Tell
+) -> Any:
+    """Parse the columns `kept` of the well-formed rows in `block`."""
+    import pyarrow.compute as pc
+
+    syntax, width = layout.syntax, len(layout.names)
+    if options.get("null_padding"):
+        block = b"".join(_padded(row, layout) for row in syntax.cut(block))
+    table = _parsed(block, layout, kept, options)
+    if options.get("verbatim") or width == 1:
+        return table
+    # Looking at each row is slow, so first check whether the block can have a row to leave out.
+    drops_empty = not options.get("keep_empty_rows")
+    if (layout.header and layout.header in block) or (
+        drops_empty
+        and all(column.null_count for column in table.columns)
+        and pc.any(functools.reduce(pc.and_, map(pc.is_null, table.columns))).as_py()
+        and re.search(syntax.pattern(r"(?m)^(?:QQ)?D(?:D|QQ)*\r?$|\rD+\r"), block)
+    ):
+        rows, is_empty = [], re.compile(syntax.pattern(r"(?:QQ)?D(?:D|QQ)*[\r\n]*")).fullmatch
+        for row in syntax.cut(block):
+            if row.removeprefix(b"\xef\xbb\xbf").rstrip(b"\r\n") == (layout.header or None):
+                tell("repeated", row)
+            elif not drops_empty or not is_empty(row):
+                rows.append(row)
+            elif "keep_empty_rows" not in options:
+                tell("empty", row)
+        table = _parsed(b"".join(rows) or b"\n", layout, kept, options)
+    return table
+
+
+def _padded(row: bytes, layout: Layout) -> bytes:
+    lacking = len(layout.names) - len(layout.syntax.fields(row)) if row.strip() else 0
+    return row.rstrip(b"\r\n") + layout.syntax.delim.encode() * lacking + b"\n"
+
+
+def _check_joined(block: bytes, layout: Layout, tell: Tell) -> None:
+    """Tell if two stray quotes may have formed one value, as ditto marks or inches can."""
+    syntax, gaps = layout.syntax, len(layout.names) - 1
+    # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
+    value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(gaps, 1000)}}}"
+    if gaps and csv_text.matches(block, syntax.pattern(rf"(?:\A|[D\n]){value}")):
+        for row in syntax.cut(block):
+            lines = row.splitlines()
+            if len(lines) > 1 and all(line.count(syntax.delim.encode()) == gaps for line in lines):
+                tell("joined", row)
+                return
+
+
+def _parsed(block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any]) -> Any:
+    import pyarrow as pa
+    import pyarrow.compute as pc
     import pyarrow.csv
 
-    header = chunk.first_line if chunk.start else data.readline()
-    if declared := DELIMITER_LINE.match(header):
-        header = b""
-    while (
-        (not header.strip() or not is_record(header))
-        and len(header) < readers.BLOCK_BYTES
-        and (line := data.readline())
-    ):
-        header += line
-    if not (text := header.decode("utf-8-sig").strip("\r\n")):
-        return
-    delimiter = (
-        declared[1].decode() if declared else "\t" if chunk.kind == "tsv" else _delimiter(text)
-    )
-    names: list[str] = []
-    for at, name in enumerate(map(str.strip, next(csv.reader([text], delimiter=delimiter)))):
-        names.append(f"{name}_{at}" if name in names else name or f"column{at}")
-    if chunk.first_line:
-        rest = data.read()
-        if not is_record(rest):
-            raise CutInQuotes
-        data = io.BufferedReader(io.BytesIO(rest))
-    kept = [name for name in names if not chunk.columns or name.lower() in chunk.columns]
-    kept = kept or names[:1]
-    if not data.peek(1):
-        yield pa.schema(dict.fromkeys(kept, pa.null())).empty_table()
-        return
-    # Always read the last column, because the check for an unclosed quote (after this loop) needs
-    # the last value in the file.
-    types, last = {names[-1]: pa.binary()} | dict.fromkeys(kept, pa.string()), None
-    for batch in pyarrow.csv.open_csv(
-        data,
-        pyarrow.csv.ReadOptions(
-            use_threads=False, block_size=readers.BLOCK_BYTES, column_names=names
-        ),
-        pyarrow.csv.ParseOptions(
-            delimiter=delimiter, newlines_in_values=True, ignore_empty_lines=len(names) > 1
-        ),
-        pyarrow.csv.ConvertOptions(
-            column_types=types, include_columns=[*types], null_values=[""], strings_can_be_null=True
-        ),
-    ):
-        last = batch[names[-1]][-1].cast(pa.binary()).as_py() if len(batch) else last
-        if schema is None:
-            yield pa.table([columns.inferred(batch[name]) for name in kept], kept)
-        else:
-            yield conformed(
-                pa.table(
-                    {name: columns.cast(batch[name], schema.field(name).type) for name in kept}
-                ),
-                schema,
-            )
-    # After an unclosed quote, Arrow silently puts all remaining rows into that one value.
-    if last and b"\n" in last and not _ends_with_quote(chunk.file):
-        raise ValueError(
-            f'a quote is never closed: "{last.splitlines()[0].decode(errors="replace")[:50]}'
+    syntax, ragged = layout.syntax, []
+    delim = syntax.delim
+    # Arrow's delimiter is a single byte.
+    if len(delim.encode()) > 1:
+        either = syntax.pattern(
+            r"((?:(?<![^\r\n])|(?<=D))Q(?:[^Q]++|QQ)*+Q)|D" if syntax.quote else "()D"
         )
+        block = re.sub(either, lambda found: found[1] or _UNIT_SEPARATOR.encode(), block)
+        delim = _UNIT_SEPARATOR
 
+    def on_ragged(row: Any) -> str:
+        is_blank = not row.text.strip(f' \t\x1a"{delim}') and not options.get("verbatim")
+        if is_blank or options.get("ignore_errors") or row.text.encode() == layout.header:
+            return "skip"
+        ragged.append(row)
+        return "error"
 
-def _delimiter(header: str) -> str:
-    bare = re.sub(r'"[^"]*"', "", header)
-    return max((each for each in DELIMITERS if each in bare), key=bare.count, default=",")
-
-
-def _ends_with_quote(file: grid.File) -> bool:
-    end = b""
-    with opened(file) as data:
-        while block := data.read(readers.BLOCK_BYTES):
-            end = block.rstrip() or end
-    return end.endswith(b'"')
+    nulls = options.get("nullstr", [])
+    try:
+        table = pyarrow.csv.read_csv(
+            pa.BufferReader(block),
+            pyarrow.csv.ReadOptions(
+                use_threads=False, block_size=len(block) + 1, column_names=layout.names
+            ),
+            pyarrow.csv.ParseOptions(
+                delimiter=delim,
+                quote_char=syntax.quote or False,
+                ignore_empty_lines=len(layout.names) > 1,
+                invalid_row_handler=on_ragged,
+            ),
+            pyarrow.csv.ConvertOptions(
+                check_utf8=False,
+                column_types=dict.fromkeys(kept, pa.string()),
+                include_columns=kept,
+                null_values=["", *([nulls] if isinstance(nulls, str) else nulls)],
+                strings_can_be_null=True,
+            ),
+        )
+    except pa.ArrowInvalid:
+        if not ragged:
+            raise
+        row = ragged[0]
+        remedy = (
+            "null_padding = true" if row.actual_columns < row.expected_columns else "delim = '…'"
+        )
+        raise ValueError(
+            f"its {'header' if layout.header else 'first row'} has {row.expected_columns} "
+            f"field{'s' * (row.expected_columns > 1)}, but this row has {row.actual_columns}: "
+            f"{shown(row.text)}. Correct the row, or write read_csv(…, {remedy}), or skip = N to "
+            "leave out a title, or ignore_errors = true to leave out such rows"
+        ) from None
+    if layout.is_padded:
+        trimmed = (pc.ascii_ltrim(column, " ") for column in table.columns)
+        table = pa.table([pc.if_else(pc.equal(each, ""), None, each) for each in trimmed], kept)
+    return table

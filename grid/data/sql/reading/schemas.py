@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 NO_MEMBER = "(empty)"
@@ -37,11 +37,26 @@ def widest(schemas: Sequence[Any]) -> Any:
     kinds: dict[str, Any] = {}
     for schema in schemas:
         for each in schema:
-            kinds[each.name] = _wider(kinds.get(each.name, pa.null()), each.type)
+            kinds[each.name] = wider(kinds.get(each.name, pa.null()), each.type)
     return pa.schema(kinds)
 
 
-def _wider(one: Any, other: Any) -> Any:
+def folded(name: str) -> str:
+    """Return a column's name without the case and the spaces in which files often differ."""
+    return "".join(name.lower().split())
+
+
+def respelled(names: Sequence[str], known: Collection[str]) -> list[str]:
+    """Return one file's column `names`, spelled like the `known` columns that they match.
+
+    Names that one file uses side by side, such as `id` and `ID`, remain different columns.
+    """
+    spelled = {folded(name): name for name in reversed([*known]) if name not in names}
+    return [name if name in known else spelled.pop(folded(name), name) for name in names]
+
+
+def wider(one: Any, other: Any) -> Any:
+    """Return a type that can hold the values of both types. That is text if no other can."""
     import pyarrow as pa
 
     if pa.types.is_null(one):
@@ -50,11 +65,12 @@ def _wider(one: Any, other: Any) -> Any:
         members = [member for member in widest([one, other]) if member.name != NO_MEMBER]
         return pa.struct(members or {NO_MEMBER: pa.null()})
     if pa.types.is_list(one) and pa.types.is_list(other):
-        return pa.list_(_wider(one.value_type, other.value_type))
+        return pa.list_(wider(one.value_type, other.value_type))
     if one == other:
         return one
-    if {one, other} == {pa.date32(), pa.timestamp("us")}:
-        return pa.timestamp("us")
+    for moment in (pa.timestamp("us"), pa.timestamp("ns")):
+        if {one, other} == {pa.date32(), moment}:
+            return moment
     try:
         return pa.unify_schemas(
             [pa.schema({"": one}), pa.schema({"": other})], promote_options="permissive"

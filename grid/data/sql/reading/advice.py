@@ -1,0 +1,124 @@
+"""Tells the user about those guesses in reading a query's tables that matter to the query.
+
+Columns are matched by their names alone. A warning may therefore concern a column of the same name
+in another table, but it always says which file it is about.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from grid.data.sql import text
+from grid.data.sql.errors import SqlError
+from grid.data.sql.table import Table
+
+REASONS_SHOWN = 3
+"""The number of columns that are explained below one error."""
+_ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|ing))\b")
+_ORDERING = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
+
+
+@contextlib.contextmanager
+def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
+    """Print the remarks about `tables` that concern `query`, which the block runs.
+
+    If the block raises a SqlError about types, add why the columns that it involves are text.
+    """
+    queries = [query, *(table.view[0] for table in tables.values() if table.view)]
+    remarks = dict.fromkeys(remark for table in tables.values() for remark in table.remarks)
+    is_described = text.is_describe(query)
+    uses = _uses(queries) if any(remark.column for remark in remarks) else []
+    concerned = {
+        "used": {name for name, _ in uses},
+        "compared": {name for name, user in uses if _orders(user)},
+    }
+    for remark in remarks:
+        names = concerned.get(remark.when, ())
+        if remark.when == "described":
+            if is_described:
+                print(f"grid: {remark.text}", file=sys.stderr)
+        elif not remark.column or is_described or remark.column.lower() in names or "*" in names:
+            print(f"grid: warning: {remark.text}", file=sys.stderr)
+    try:
+        yield
+    except SqlError as error:
+        said = str(error).partition("\n")[0]
+        why = {
+            name.lower(): why for table in tables.values() for name, why in table.why_text.items()
+        }
+        if not why or not _ABOUT_TYPES.search(said):
+            raise
+        reasons = [why[name] for name in _suspects(said, _uses(queries), why)]
+        lines = [f"{each[0].upper()}{each[1:]}" for each in reasons[:REASONS_SHOWN]]
+        raise SqlError("\n".join([str(error), *lines])) from None
+
+
+def _uses(queries: list[str]) -> list[tuple[str, Any]]:
+    """Return the lower-case name of each column that `queries` use, with the node that uses it.
+
+    An alias or a position in ORDER BY counts as the column that it stands for. `*` counts as the
+    name "*". If a query can't be parsed, each of its words counts, with None as its node.
+    """
+    from sqlglot import exp
+
+    from grid.data.sql.language import parsing
+
+    uses: list[tuple[str, Any]] = []
+    aliases: dict[str, str] = {}
+    for query in queries:
+        if (statement := parsing.parse(query)) is None:
+            uses += [(name, None) for name in sorted(text.names(query))]
+            continue
+        for node in statement.tree.walk():
+            user = node.parent
+            while isinstance(user, exp.Paren | exp.Distinct):
+                user = user.parent
+            if isinstance(user, exp.Ordered) and node.is_int:
+                selects = getattr(user.find_ancestor(exp.Query), "selects", [])
+                node = next(iter(selects[node.to_py() - 1 :]), node).unalias()
+            if isinstance(node, exp.Column) or (node.is_star and isinstance(user, exp.Select)):
+                uses.append((node.name.lower(), user))
+                if isinstance(user, exp.Alias):
+                    aliases[user.alias.lower()] = node.name.lower()
+    return uses + [(aliases[name], user) for name, user in uses if name in aliases]
+
+
+def _function(node: Any) -> str:
+    from sqlglot import exp
+
+    if isinstance(node, exp.Anonymous):
+        return node.name.lower()
+    return node.sql_name().lower() if isinstance(node, exp.Func) else ""
+
+
+def _orders(node: Any) -> bool:
+    """Return whether `node` gives another result for a number than for its text."""
+    from sqlglot import exp
+
+    if isinstance(node, exp.EQ | exp.NEQ | exp.In):
+        return any(each.is_number for each in node.iter_expressions())
+    kinds = (exp.Ordered, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
+    return node is None or isinstance(node, kinds) or _function(node) in _ORDERING
+
+
+def _suspects(said: str, uses: list[tuple[str, Any]], texts: Mapping[str, str]) -> list[str]:
+    """Return those of the columns `texts` that may have caused the error message `said`."""
+    from sqlglot import exp
+
+    words = {*re.findall(r"\w+", said.lower())}
+    uses = [(name, user) for name, user in uses if name in texts]
+    named = [name for name, user in uses if _function(user) in words]
+    computed = [
+        name
+        for name, user in uses
+        if user is None
+        or (
+            isinstance(user, exp.Func | exp.Binary | exp.Unary | exp.Predicate)
+            and not any(each.is_string for each in user.iter_expressions())
+        )
+    ]
+    return [*dict.fromkeys(named or computed or (name for name, user in uses if _function(user)))]

@@ -1,0 +1,273 @@
+"""Turns the bytes of a CSV file into blocks of complete, well-formed rows in UTF-8.
+
+Arrow's parser is fast but trusting. A quote at the start of a field opens a value that runs to the
+next quote, wherever that is, so one stray quote silently swallows rows. Each block that has quotes
+is therefore checked first, by a regular expression in Arrow: a closing quote must end its field.
+Only a block that fails this check is repaired, field by field, in Python.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from grid.data.sql import readers
+from grid.data.sql.readers import CutInQuotes
+
+ROW_BYTES_MAX = 16 << 20
+"""The longest row, in UTF-8 and with its line end. A row is held in memory several times over, and
+a quote that is never closed would otherwise make the rest of a file one row.
+"""
+SHOWN_CHARS = 60
+"""The length to which a cell or a row is shortened in a message."""
+Tell = Callable[[str, bytes], None]
+"""A function that is told the kind of each repair, and the text that needed it. The kind
+"lines" only says that values may span lines.
+"""
+
+
+class Syntax(NamedTuple):
+    """The characters that structure a file. `quote` and `escape` are empty if there is none."""
+
+    delim: str
+    quote: str = '"'
+    escape: str = ""
+
+    def pattern(self, template: str) -> bytes:
+        """Return a regular expression for Python or Arrow, with D, Q and E in `template` replaced
+        by the delimiter, the quote and the escape character.
+        """
+        marks = {"D": self.delim, "Q": self.quote or '"', "E": self.escape or "\\"}
+        return re.sub(
+            "[DQE]",
+            lambda found: "".join(rf"\x{byte:02x}" for byte in marks[found[0]].encode()),
+            template,
+        ).encode()
+
+    def cut(self, rows: bytes) -> list[bytes]:
+        """Split well-formed `rows` into single rows, each with its line end."""
+        quoted = r"(?:(?<![^D\r\n])Q(?:[^Q]++|QQ)*+Q|[^\r\nQ]++|Q)++" if self.quote else r"[^\r\n]+"
+        return re.findall(self.pattern(rf"{quoted}(?:\r\n?|\n)?|\r\n?|\n"), rows)
+
+    def fields(self, row: bytes) -> list[bytes]:
+        """Return the values in one well-formed row."""
+        row, quote = row.rstrip(b"\r\n"), self.quote.encode()
+        if not quote or quote not in row:
+            return row.split(self.delim.encode())
+        field = self.pattern(r"(?s)(?:Q((?:[^Q]++|QQ)*+)Q)?(.*?)D")
+        found = re.findall(field, row + self.delim.encode())
+        return [quoted.replace(quote * 2, quote) + bare for quoted, bare in found]
+
+
+def shown(text: bytes | str) -> str:
+    """Return the start of `text` in a form that is safe to print."""
+    text = text[: SHOWN_CHARS * 4].decode(errors="replace") if isinstance(text, bytes) else text
+    short = text[:SHOWN_CHARS] + "…" * (len(text) > SHOWN_CHARS)
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in short)
+
+
+def encoding_of(head: bytes) -> str:
+    """Return the encoding that the first bytes of a file prove, or "" if it extends ASCII."""
+    if head.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "utf-16"
+    # In UTF-16, every other byte of ASCII text is zero.
+    even, odd = head[0:200:2].count(0), head[1:200:2].count(0)
+    if max(even, odd) > max(len(head[:200]) // 4, 4 * min(even, odd)):
+        return "utf-16-be" if even > odd else "utf-16-le"
+    return ""
+
+
+def lines(data: Any, encoding: str, tell: Tell, size: int = 0) -> Iterator[bytes]:
+    """Yield the file `data` in UTF-8, in blocks of about `size` bytes that end at line ends.
+
+    Without an `encoding`, lines that are not UTF-8 are read as Windows-1252. Raises ValueError if
+    the file doesn't have the `encoding`, or if a line is too long.
+    """
+    size = size or readers.BLOCK_BYTES
+    block = data.read(max(size, 4))
+    encoding = encoding or encoding_of(block)
+    if encoding and codecs.lookup(encoding).name == "utf-16" and encoding_of(block):
+        encoding = encoding_of(block)
+    decoder = codecs.getincrementaldecoder(encoding or "utf-8")()
+    rest, is_first = b"", True
+    while block or rest or decoder.getstate()[0]:
+        is_last = not block
+        try:
+            block = decoder.decode(block, is_last).encode() if encoding else block
+        except UnicodeError as error:
+            near = error.object[max(0, error.start - 20) :] if hasattr(error, "start") else b""  # type: ignore[attr-defined]
+            raise ValueError(
+                f"it is not {encoding} near '{shown(near)}'. Name its encoding, as in "
+                "read_csv(…, encoding = 'windows-1252')"
+            ) from None
+        # A CR at the very end may be the first half of a CRLF.
+        end = block.rfind(b"\n") + 1 or block.rfind(b"\r", 0, -1) + 1
+        if end or is_last:
+            block, rest = b"".join([rest, memoryview(block)[:end]]), block[end:]
+        else:
+            block, rest = b"", rest + block
+        if len(rest) > ROW_BYTES_MAX:
+            raise _too_long(rest)
+        if block:
+            block = block.removeprefix(codecs.BOM_UTF8) if is_first else block
+            is_first = False
+            yield block if encoding else _as_utf8(block, tell)
+        block = b"" if is_last else data.read(size)
+
+
+def _as_utf8(block: bytes, tell: Tell) -> bytes:
+    def converted(line: bytes) -> bytes:
+        try:
+            line.decode()
+        except UnicodeDecodeError as error:
+            if b"\0" in line:
+                raise ValueError("it is not a text file") from None
+            line = line.decode("windows-1252", "replace").encode()
+            tell("encoding", line[max(0, error.start - 20) :].strip())
+        return line
+
+    try:
+        _as_array(block).cast("string")
+    except ValueError:
+        return b"".join(map(converted, block.splitlines(keepends=True)))
+    return block
+
+
+def _as_array(block: bytes) -> Any:
+    """Return an Arrow array whose only value is `block`, without copying it."""
+    import pyarrow as pa
+
+    ends = pa.array([0, len(block)], pa.int32()).buffers()[1]
+    return pa.Array.from_buffers(pa.binary(), 1, [None, ends, pa.py_buffer(block)])
+
+
+def _too_long(row: bytes) -> ValueError:
+    return ValueError(
+        f"a row is longer than the limit of {ROW_BYTES_MAX >> 20} MiB, or a quote in it is never "
+        f"closed: {shown(row)}. Keep such values in Parquet"
+    )
+
+
+def rows(
+    blocks: Iterator[bytes], syntax: Syntax, tell: Tell, is_part: bool, verbatim: bool
+) -> Iterator[bytes]:
+    """Regroup `blocks` of lines into blocks of well-formed rows.
+
+    Raises ValueError if a row is too long or a quote is never closed. If the blocks are only a part
+    of a file, an open quote at their end raises CutInQuotes.
+    """
+    rest = b""
+    for lines in blocks:
+        block, rest = _complete_rows(rest + lines, syntax, tell, verbatim)
+        if len(rest) > ROW_BYTES_MAX:
+            block, rest = block + _despite_open_quote(rest, syntax, tell, verbatim), b""
+        if (
+            len(block) > ROW_BYTES_MAX
+            and len(row := max(syntax.cut(block), key=len)) > ROW_BYTES_MAX
+        ):
+            raise _too_long(row)
+        if block:
+            yield block
+    if rest and is_part:
+        raise CutInQuotes
+    if rest:
+        yield _despite_open_quote(rest, syntax, tell, verbatim)
+
+
+def _despite_open_quote(rest: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> bytes:
+    """Most programs that write tabs quote nothing, so there the quote is a part of its value.
+    Elsewhere it suggests that the file was cut off, and raises ValueError.
+    """
+    if syntax.delim == "\t" and not verbatim:
+        return repaired(rest, syntax, tell, is_last=True)[0]
+    if len(rest) > ROW_BYTES_MAX:
+        raise _too_long(rest)
+    value = re.search(syntax.pattern(r"(?<![^D\r\n ])Q(?:[^Q]++|QQ)*+\Z"), rest)
+    raise ValueError(
+        f"a quote is never closed: {shown((value[0] if value else rest).splitlines()[0])}. If "
+        "quotes are a part of the values, write read_csv(…, quote = '')"
+    )
+
+
+def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> tuple[bytes, bytes]:
+    """Split `block` into well-formed rows, and a last row that ends within a quoted value."""
+    quote = syntax.quote.encode()
+    if not quote or quote not in block:
+        return block, b""
+    if len(syntax.delim) == 1 and not (syntax.escape and syntax.escape.encode() in block):
+        if _is_well_formed(block, syntax, r"\r\n"):
+            return block, b""
+        tell("lines", b"")
+        if _is_well_formed(block, syntax):
+            return block, b""
+        # The block probably ends within a value of several lines. Go back to the start of its row.
+        end, count = len(block), block.count(quote)
+        while count % 2:
+            start = block.rfind(b"\n", 0, block.rfind(quote, 0, end)) + 1
+            end, count = start, count - block.count(quote, start, end)
+        if _is_well_formed(block[:end], syntax):
+            last, rest = repaired(block[end:], syntax, tell, verbatim=verbatim)
+            return block[:end] + last, rest
+    return repaired(block, syntax, tell, verbatim=verbatim)
+
+
+def _is_well_formed(block: bytes, syntax: Syntax, barred: str = "") -> bool:
+    """Return whether `block` consists of complete rows whose quoted values have no `barred`."""
+    field = rf"(?:Q(?:[^Q{barred}]|QQ)*Q| *(?:[^QD\r\n ][^D\r\n]*)?)"
+    return matches(block, syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z"))
+
+
+def matches(block: bytes, pattern: bytes) -> bool:
+    """Search `block` with Arrow's regular expressions, which take linear time."""
+    import pyarrow.compute as pc
+
+    return bool(pc.match_substring_regex(_as_array(block), pattern).true_count)
+
+
+def repaired(
+    block: bytes, syntax: Syntax, tell: Tell, is_last: bool = False, verbatim: bool = False
+) -> tuple[bytes, bytes]:
+    """Rewrite each field of `block` that begins with a quote in the standard form.
+
+    Returns the complete rows, and the unchanged last row if a quoted value is still open at the end
+    of the block. With `is_last`, such a quote is taken literally instead. With `verbatim`, nothing
+    is rewritten.
+    """
+    quote = syntax.quote.encode()
+    if not quote:
+        return block, b""
+    end = r" *(?=D|[\r\n]|\Z)"
+    standard = rf"Q(?P<standard>(?:[^Q]++|QQ)*+)Q{'' if verbatim else end}"
+    escaped = rf"Q(?P<escaped>(?:[^QE]++|E.)*+)Q{end}"
+    unclosed = r"(?P<unclosed>Q(?:[^QE]++|QQ|E.)*+\Z)" if syntax.escape else ""
+    forms = [escaped, standard] if syntax.escape else [standard, escaped]
+    if not is_last:
+        forms.insert(2 if syntax.escape else 1, unclosed or r"(?P<unclosed>Q(?:[^Q]++|QQ)*+\Z)")
+    # A program that doesn't escape quotes writes "say "hi" now". Any other quote opens no value.
+    forms += [
+        rf"Q(?P<nested>(?:[^Q\n]*+Q[^\sQD][^Q\n]*+Q)+[^Q\n]*+)Q{end}",
+        r"(?P<stray>Q.*?)" + end,
+    ]
+    start = rf"(?s)(?:(?<![^\r\n])|(?<=D)){'' if verbatim else ' *'}"
+    pieces: list[bytes] = []
+    done = row_start = row_piece = 0
+    for found in re.finditer(syntax.pattern(f"{start}(?:{'|'.join(forms)})"), block):
+        between = block[done : found.start()]
+        if line := max(between.rfind(b"\n"), between.rfind(b"\r")) + 1:
+            pieces.append(between[:line])
+            row_start, row_piece = done + line, len(pieces)
+        form = found.lastgroup or ""
+        if form == "unclosed":
+            return b"".join(pieces[:row_piece]), block[row_start:]
+        value, done = found[form], found.end()
+        if form == "escaped":
+            value = re.sub(syntax.pattern("E([QE])"), rb"\1", value)
+        if form != "standard":
+            tell("escape" if form == "escaped" else "quote", found[0])
+            value = value.replace(quote, quote * 2)
+        pieces += between[line:], quote, value, quote
+    return b"".join([*pieces, block[done:]]), b""

@@ -1,0 +1,193 @@
+"""Defines the notations in which a column of text may hold numbers, booleans, dates and times.
+
+A notation is one consistent way to read values, such as "the comma is the decimal separator" or
+"the day comes before the month". `1,5` fits one notation, `1,500` fits two that disagree, and `15`
+fits all notations of numbers. `columns.py` finds the notations that fit a whole column.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from grid.data.sql.reading import times
+
+TRIED_ROWS = 16
+"""A type or notation is tried on this many values before the whole column. An attempt that fails on
+a whole block is slow.
+"""
+MISSING = ("", "NA", "N/A", "n/a", "#N/A", "NULL", "null", "None", "\\N")
+"""The markers that R, Excel, Python and databases write for a missing value."""
+GAPS = "\u00a0\u202f\u2009'\u2019"
+"""The thousands separators that can't be anything else: typographic spaces and apostrophes."""
+_NO_NUMBER = r"(?m)^[-+]?0[0-9xX]|^\+[0-9]{8,}$"
+"""Matches values that only look like numbers, such as 007, 0x1F and phone numbers."""
+_NO_FLOAT = _NO_NUMBER + r"|^[-+]?[0-9]{19,}$"
+_IP_ADDRESS = r"^[12]?\d?\d(\.[12]\d\d){3}$"
+_AMOUNT = re.compile(
+    r"[-+(\u2212]?[$€£¥]? ?[-\u2212]?(\d[\d,'\s]*(\.\d+)?|\d[\d.]*,\d+|\.\d+)([eE][-+]?\d+)?"
+    r"( ?[%$€£¥]| [A-Za-z]{1,3})?[-)]?"
+)
+
+
+@dataclass(frozen=True)
+class Plain:
+    """The notation of programs: `1234.5`, `true` and ISO 8601."""
+
+    has_floats: bool = True
+
+    def keeps(self, kind: Any) -> bool:
+        """Return whether plain values of the type `kind` mean the same in this notation."""
+        import pyarrow as pa
+
+        return self.has_floats or not (pa.types.is_floating(kind) or pa.types.is_decimal(kind))
+
+    def to_plain(self, texts: Any) -> Any:
+        """Return `texts` in the plain notation. Raises ValueError if a value doesn't fit."""
+        raise ValueError("the values are not plain")
+
+
+@dataclass(frozen=True)
+class Digits:
+    """Numbers with one of the separators in `decimal`, and maybe with those in `thousands`."""
+
+    decimal: str
+    thousands: str
+
+    def keeps(self, kind: Any) -> bool:
+        import pyarrow as pa
+
+        is_fraction = pa.types.is_floating(kind) or pa.types.is_decimal(kind)
+        return bool(pa.types.is_integer(kind) or (is_fraction and "." in self.decimal))
+
+    def to_plain(self, texts: Any) -> Any:
+        import pyarrow.compute as pc
+
+        def matches(pattern: str) -> Any:
+            return pc.match_substring_regex(texts, pattern)
+
+        groups = rf"|[1-9]\d?\d?([{self.thousands}]\d\d\d)+" if self.thousands else ""
+        number = rf"(\d*{groups})([{self.decimal}]\d+)?(e[-+]?\d+)?"
+        if not pc.all(matches(rf"(?i)^[-+\x{{2212}}]?({number}|nan|inf|infinity)$")).as_py():
+            raise ValueError("a value is no number")
+        unless = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
+        if unless and pc.any(matches(unless)).as_py():
+            raise ValueError("a value may mean something else")
+        present = _as_one_string(texts).to_pylist()[0]
+        for old, new in (*((gap, "") for gap in self.thousands), (",", "."), ("\u2212", "-")):
+            if old in present:
+                texts = pc.replace_substring(texts, old, new)
+        return texts
+
+
+@dataclass(frozen=True)
+class Calendar:
+    """Dates and times in the usual spellings, or in a user's `pattern`. See `times.py`."""
+
+    order: str
+    pattern: str = ""
+
+    def keeps(self, kind: Any) -> bool:
+        import pyarrow as pa
+
+        return bool(pa.types.is_temporal(kind)) and not self.pattern.startswith("%Y-%d")
+
+    def to_plain(self, texts: Any) -> Any:
+        return times.to_iso(texts, self.order, self.pattern)
+
+
+Notation = Plain | Digits | Calendar
+PLAIN = Plain()
+POINT = Digits(".", f", {GAPS}")
+COMMA = Digits(",", f". {GAPS}")
+NUMBERS = (Digits(".", GAPS), POINT, COMMA, Digits(".,", ""))
+"""The notations of numbers that are guessed, best first. The last one is for a table whose files
+were saved in different countries.
+"""
+ORDERS = (Calendar("dmy"), Calendar("mdy"), Calendar("ymd"))
+DATES = (Calendar(""), *ORDERS)
+
+
+def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> dict[Notation, Any]:
+    """Return the values of `texts` in each of the `notations` that fits all of them.
+
+    The values get the type `kind`, or by default the narrowest type that loses nothing. `texts`
+    must have at least one value, and no spaces around its values.
+    """
+    first = texts.drop_null()[:TRIED_ROWS]
+    found: dict[Notation, Any] = {}
+    plain = _cast(texts, kind)
+    for notation in notations:
+        # If one notation has read the values without any doubt, the others would agree with it.
+        if plain is not None and notation.keeps(plain.type):
+            found[notation] = plain
+        elif notation in ORDERS and DATES[0] in found:
+            found[notation] = found[DATES[0]]
+        else:
+            with contextlib.suppress(ValueError):
+                notation.to_plain(first)
+                values = notation.to_plain(texts)
+                if (values := _cast(values, kind or _time_of_day(values))) is not None:
+                    found[notation] = values
+    return found
+
+
+def resembles_value(text: str) -> bool:
+    """Return whether a person would take `text` for a number, an amount, a date or a time."""
+    return bool(_AMOUNT.fullmatch(text) or times.resembles(text))
+
+
+def _time_of_day(texts: Any) -> Any:
+    """Return the type for times of day if `texts` begins with one, and otherwise None."""
+    import pyarrow as pa
+
+    return pa.time64("us") if texts.drop_null()[0].as_py()[2:3] == ":" else None
+
+
+def _cast(texts: Any, kind: Any) -> Any:
+    """Cast plain `texts` to `kind`, or to the first type that fits. Return None if that fails."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    first = texts.drop_null()[:TRIED_ROWS]
+    if kind is not None and pa.types.is_time(kind):
+        # Arrow parses a time of day only as a part of a timestamp.
+        texts = pc.binary_join_element_wise("1970-01-01", texts, " ")
+        values = _cast(texts, pa.timestamp("us"))
+        return None if values is None else values.cast(kind)
+    if kind is not None:
+        with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
+            first.cast(kind)
+            return texts.cast(kind)
+        # Arrow parses neither `1.0` as an integer, nor a time with a zone as one without.
+        values = _cast(texts, None)
+        if values is not None and pa.types.is_temporal(values.type) == pa.types.is_temporal(kind):
+            with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
+                return None if pa.types.is_boolean(kind) else values.cast(kind)
+        return None
+    moments = [pa.timestamp(unit, zone) for unit in ("us", "ns") for zone in (None, "UTC")]
+    # Each type is paired with a pattern. Values that match the pattern must remain text, even if
+    # they could be cast to the type.
+    for each, unless in {
+        pa.int64(): _NO_NUMBER,
+        pa.float64(): _NO_FLOAT,
+        pa.bool_(): "[01]",
+        **dict.fromkeys([pa.date32(), *moments], ""),
+    }.items():
+        with contextlib.suppress(pa.ArrowInvalid):
+            first.cast(each)
+            if not unless or not pc.match_substring_regex(_as_one_string(texts), unless).true_count:
+                return texts.cast(each)
+    return None
+
+
+def _as_one_string(texts: Any) -> Any:
+    """Join the values with newlines, because searching one long string is many times faster."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    values = texts.drop_null()
+    return pc.binary_join(pa.ListArray.from_arrays([0, len(values)], values), "\n")

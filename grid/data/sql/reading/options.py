@@ -1,0 +1,180 @@
+"""Checks the options of a call such as `read_csv('a.txt', header = false)`.
+
+The names and meanings are DuckDB's. Each option replaces one guess.
+"""
+
+from __future__ import annotations
+
+import codecs
+import difflib
+import re
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from grid.data.sql.errors import SqlError
+
+ALIASES = {
+    **dict.fromkeys(("sep", "delimiter"), "delim"),
+    **dict.fromkeys(("dtypes", "column_types"), "types"),
+    "column_names": "names",
+    "date_format": "dateformat",
+    "timestamp_format": "timestampformat",
+}
+OF_871222D: dict[str, Any] = {
+    "header": True,
+    "skip": 0,
+    "encoding": "utf-8",
+    "quote": '"',
+    "verbatim": True,
+}
+"""The options that give the reading of release 871222d. `verbatim`, which users can't give, turns
+off all repairs and all notations but the plain one.
+"""
+TYPE_NAMES = {
+    "string": ("VARCHAR", "TEXT", "STRING", "CHAR", "UUID", "UTF8"),
+    "int64": ("BIGINT", "INT8", "LONG", "INT64"),
+    "int32": ("INTEGER", "INT", "INT4"),
+    "int16": ("SMALLINT", "INT2"),
+    "int8": ("TINYINT",),
+    "uint64": ("UBIGINT",),
+    "float64": ("DOUBLE", "DOUBLE PRECISION", "FLOAT8", "FLOAT64"),
+    "float32": ("FLOAT", "REAL", "FLOAT4"),
+    "bool": ("BOOLEAN", "BOOL"),
+    "date32": ("DATE",),
+    "time64[us]": ("TIME",),
+    "timestamp[us]": ("TIMESTAMP", "DATETIME"),
+    "timestamp[ns]": ("TIMESTAMP_NS",),
+}
+"""SQL's names for each of Arrow's types. The first is the one that we print."""
+
+
+def arrow_type(name: str) -> Any:
+    """Return the Arrow type that SQL calls `name`. Raises SqlError if a column can't have it."""
+    import pyarrow as pa
+
+    word = " ".join(name.upper().split())
+    if found := re.fullmatch(r"(?:DECIMAL|NUMERIC) ?(?:\( ?(\d+) ?(?:, ?(\d+) ?)?\))?", word):
+        digits, scale = (int(found[1]), int(found[2] or 0)) if found[1] else (18, 3)
+        if max(1, scale) <= digits <= 38:
+            return pa.decimal128(digits, scale)
+    if word == "HUGEINT":
+        return pa.decimal128(38, 0)
+    if word in ("TIMESTAMPTZ", "TIMESTAMP WITH TIME ZONE"):
+        return pa.timestamp("us", "UTC")
+    for alias, names in TYPE_NAMES.items():
+        if re.sub(r" ?\(\d+\)$", "", word) in names:
+            return pa.type_for_alias(alias)
+    known = ", ".join(names[0] for names in TYPE_NAMES.values())
+    raise SqlError(f"a column can't be read as {name}. Choose {known}, TIMESTAMPTZ or DECIMAL(p,s)")
+
+
+def sql_type(kind: Any) -> str:
+    """Return SQL's name for the Arrow type `kind`, or "" if `arrow_type` has none for it."""
+    import pyarrow as pa
+
+    names = [each[0] for each in TYPE_NAMES.values()] + ["TIMESTAMPTZ"]
+    if pa.types.is_decimal(kind):
+        return f"DECIMAL({kind.precision},{kind.scale})"
+    return next((name for name in names if arrow_type(name) == kind), "")
+
+
+def literal(value: Any) -> str:
+    """Return an option's value as it is written in SQL."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{literal(k)}: {literal(v)}" for k, v in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(literal, value))}]"
+    if isinstance(value, str):
+        return "'" + value.replace("'", "''").replace("\t", r"\t") + "'"
+    return "NULL" if value is None else str(value).lower()
+
+
+def _is_flag(value: Any) -> bool:
+    return value in (True, False)
+
+
+def _is_mark(value: Any) -> bool:
+    return isinstance(value, str) and bool(re.fullmatch(r"[\x01-\t\x0e-/:-@\[-`{-~]?", value))
+
+
+def _are_texts(value: Any, *containers: type) -> bool:
+    values = value.values() if isinstance(value, dict) else value
+    return isinstance(value, containers) and all(isinstance(each, str) for each in values)
+
+
+def _is_format(value: Any) -> bool:
+    patterns = value.values() if isinstance(value, dict) else [value]
+    return all(
+        isinstance(each, str)
+        and re.fullmatch(r"[^%]*(%-?[aAbBdfHIjmMpSyYzZ%][^%]*)+", each)
+        and len(codes := re.findall("%-?(.)", each)) == len({*codes})
+        for each in patterns
+    )
+
+
+def _is_encoding(value: Any) -> bool:
+    try:
+        "".encode(value)
+        codecs.getincrementaldecoder(value)
+    except (LookupError, TypeError, ValueError):
+        return False
+    return True
+
+
+_FLAG = _is_flag, "true or false"
+_FORMAT = _is_format, "a format such as '%d/%m/%Y', or one for each column: {'day': '%d/%m/%Y'}"
+CSV: dict[str, tuple[Callable[[Any], bool], str]] = {
+    "header": _FLAG,
+    "delim": (
+        lambda value: isinstance(value, str) and bool(re.fullmatch(r'[^"\r\n\0]{1,4}', value)),
+        r"up to four characters, such as ';' or '\t'",
+    ),
+    "skip": (lambda value: type(value) is int and value >= 0, "a number of lines, such as 2"),
+    "quote": (_is_mark, "one punctuation mark, or '' for none"),
+    "escape": (_is_mark, r"one punctuation mark, such as '\'"),
+    "encoding": (_is_encoding, "an encoding such as 'utf-8', 'utf-16' or 'windows-1252'"),
+    "names": (lambda value: _are_texts(value, list), "a list such as ['id', 'name']"),
+    "types": (lambda value: _are_texts(value, dict, list), "types such as {'zip': 'VARCHAR'}"),
+    "columns": (lambda value: _are_texts(value, dict), "all columns, such as {'id': 'BIGINT'}"),
+    "dateformat": _FORMAT,
+    "timestampformat": _FORMAT,
+    "decimal_separator": (lambda value: value in (".", ","), "'.' or ','"),
+    "thousands": (lambda value: value in ("", ".", ",", " ", "'", "_"), "',', '.', ' ' or ''"),
+    "nullstr": (
+        lambda value: isinstance(value, str) or _are_texts(value, list),
+        "a string or a list of strings, such as ['NA', '-']",
+    ),
+    "all_varchar": _FLAG,
+    "auto_detect": _FLAG,
+    "null_padding": _FLAG,
+    "ignore_errors": _FLAG,
+    "keep_empty_rows": _FLAG,
+    "sample_size": (lambda value: type(value) is int, "a number"),
+}
+"""The options of `read_csv`, each with a test of its value and a description of valid values."""
+
+
+def of_csv(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of `read_csv` by their main names. Raises SqlError if one is invalid."""
+    options = {}
+    for name, value in given.items():
+        if (key := ALIASES.get(name, name)) not in CSV:
+            known = [*CSV, "filename", "union_by_name", "hive_partitioning"]
+            close = difflib.get_close_matches(name, [*known, *ALIASES], 1, 0.75)
+            advice = f"Did you mean {close[0]}?" if close else f"It has: {', '.join(known)}"
+            raise SqlError(f"read_csv has no option {name}. {advice}")
+        is_valid, wanted = CSV[key]
+        if not is_valid(value):
+            raise SqlError(f"the option {name} of read_csv is {literal(value)}. Give {wanted}")
+        options[key] = value.replace(r"\t", "\t") if key == "delim" else value
+    if columns := options.pop("columns", None):
+        options |= {"names": [*columns], "types": columns}
+    if not options.pop("auto_detect", True):
+        fixed = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
+        options = fixed | {"all_varchar": True} | options
+    if options.get("thousands") == options.get("decimal_separator", "?"):
+        raise SqlError("the options thousands and decimal_separator of read_csv must differ")
+    types = options.get("types", ())
+    for name in types.values() if isinstance(types, dict) else types:
+        arrow_type(name)
+    return options

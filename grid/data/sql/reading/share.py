@@ -1,0 +1,119 @@
+"""Converts one share of a table's files to a Parquet file. The functions here run as tasks."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import grid
+from grid.data.sql import formats
+from grid.data.sql.engine import local
+from grid.data.sql.errors import SqlError
+from grid.data.sql.readers import Chunk, Note
+from grid.data.sql.reading import blocks, columns, schemas
+from grid.data.sql.reading.columns import Evidence, Reading
+from grid.data.sql.reading.options import OF_871222D
+
+
+class Share(NamedTuple):
+    """The outcome of reading one share."""
+
+    evidence: dict[str, Evidence]
+    readings: dict[str, Reading]
+    """The decisions by which the task began to write."""
+    file: grid.File | None
+    """The Parquet file, or None if later rows overturned those decisions."""
+    notes: list[Note]
+
+
+def read_share(
+    chunks: list[Chunk], decided: Mapping[str, Reading] | None = None, given: Any = None
+) -> Share:
+    """Store the rows of `chunks` as one Parquet file, with the columns that were `decided`.
+
+    `given` is the schema for the readers, which goes with `decided`. Without a decision, the first
+    block makes one. If a later block overturns it, the task stops writing but keeps gathering
+    evidence. Raises SqlError if a file can't be read.
+    """
+    with local.scratch() as folder:
+        import pyarrow as pa
+
+        reader = _Reader(chunks, decided, given)
+        tables = reader.tables()
+        head = [*itertools.islice(tables, 1)]
+        schema = pa.schema({name: each.kind for name, each in (reader.readings or {}).items()})
+        batches = (
+            batch
+            for table in itertools.chain(head, tables)
+            for batch in schemas.conformed(table, schema).to_batches()
+        )
+        try:
+            formats.write_parquet(
+                pa.RecordBatchReader.from_batches(schema, batches), folder / "rows.parquet"
+            )
+        except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
+            raise SqlError(f"can't read {reader.file}: {error}") from None
+        file = grid.store(folder / "rows.parquet", move=True) if reader.is_whole else None
+        return Share(reader.evidence, dict(reader.readings or {}), file, [*reader.notes.values()])
+
+
+class _Reader:
+    """Gathers the evidence of a share's blocks, and parses them while one decision suits all."""
+
+    def __init__(
+        self, chunks: list[Chunk], decided: Mapping[str, Reading] | None, given: Any
+    ) -> None:
+        self.readings = decided
+        self.evidence: dict[str, Evidence] = {}
+        self.notes: dict[tuple[str, str], Note] = {}
+        self.is_whole = True
+        self.file = chunks[0].file.name
+        self._chunks, self._given, self._is_final = chunks, given, decided is not None
+        options = OF_871222D if chunks[0].options is None else chunks[0].options
+        self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
+
+    def tables(self) -> Iterator[Any]:
+        for chunk in self._chunks:
+            self.file, row = chunk.file.name, 1
+            for block in blocks.read(chunk, self._given):
+                if isinstance(block, Note):
+                    self.notes.setdefault((block.kind, block.file), block)
+                    continue
+                names = block.schema.names
+                if chunk.options is not None:
+                    names = schemas.respelled(names, self.evidence or self.readings or ())
+                table = self._typed(block, names, None if chunk.start else row)
+                row += len(block)
+                if self.is_whole:
+                    yield table
+
+    def _typed(self, block: Any, names: list[str], row: int | None) -> Any:
+        import pyarrow as pa
+
+        found: dict[str, Any] = {}
+        fields = [*zip(names, block.schema, block.columns, strict=True)]
+        if not self._is_final:
+            for name, field, values in fields:
+                known = self.evidence.get(name) or Evidence()
+                self.evidence[name], found[name] = columns.examined(
+                    known, values, field, self._rules(name), self.file, row
+                )
+            now = {name: known.reading(self._rules(name)) for name, known in self.evidence.items()}
+            self.readings = now if self.readings is None else self.readings
+            self.is_whole = self.is_whole and now == self.readings
+        assert self.readings is not None
+        self.is_whole = self.is_whole and self.readings.keys() >= {*names}
+        if not self.is_whole:
+            return None
+        return pa.table(
+            {
+                name: columns.typed(
+                    values, self.readings[name], self._rules(name), found.get(name, {})
+                )
+                if columns.is_guessed(field)
+                else values
+                for name, field, values in fields
+            }
+        )

@@ -1,0 +1,274 @@
+"""Tests that CSV files as people save them give the right rows, or a message with the remedy."""
+
+from __future__ import annotations
+
+import csv
+import io
+import random
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import grid
+from grid.data.sql import convert, readers, tables
+from grid.data.sql.reading import csv_text
+from grid.data.sql.table import Reader
+from tests.data.sql.test_tables import rows, write
+
+pytestmark = pytest.mark.usefixtures("here")
+CLEAN = [(1, "Zoë, B", 2.5), (2, 'a "b"', 10.0)]
+TEXT = 'id,name,n\n1,"Zoë, B",2.5\n2,"a ""b""",10\n'
+
+
+def read(*contents: str | bytes, **options: Any) -> tuple[list[tuple[Any, ...]], str]:
+    """Return the rows of a table with these files, and all its warnings, without a query."""
+    import pyarrow.parquet as pq
+
+    paths = [f"{at}.csv" for at in range(len(contents))]
+    for path, content in zip(paths, contents, strict=True):
+        write(path, content)
+    table = tables.resolve("t", paths, reader=Reader("csv", options))
+    found = [row for file in table.files for row in pq.read_table(Path(file)).to_pylist()]
+    said = "\n".join(each.text for each in table.remarks if each.when != "described")
+    return [tuple(row.values()) for row in found], said
+
+
+@pytest.mark.parametrize(
+    ("content", "warning"),
+    [
+        (TEXT.replace("\n", "\r"), ""),
+        (TEXT.encode("utf-16"), ""),
+        (TEXT.encode("utf-16-be"), ""),
+        (TEXT.encode("cp1252"), "encoding = 'windows-1252'"),
+        (TEXT.replace('""b""', r"\"b\""), ""),
+        (TEXT.replace('""b""', '"b"'), "stray quote"),
+        (TEXT.replace("\n", ",\n"), ""),
+        (TEXT.replace("5\n", "5,\n").replace("10\n", "10,\n"), ""),
+        ("\n\n" + TEXT.replace("\n", "\n  \n\n"), ""),
+        (TEXT + ",,\n,,\n", "keep_empty_rows"),
+        (TEXT.replace("\n2", "\nid,name,n\n2"), "repeats its header"),
+        ("Sales, all shops\n\n" + TEXT, "skip = 2"),
+        ("Sales,,\n" + TEXT, "skip = 1"),
+        (TEXT.partition("\n")[2], "read as data"),
+        ('id, name, n\n1, "Zoë, B", 2.5\n2, a "b", 10\n', ""),
+        ('Umsatz\nid;name;n\n1;Zoë, B;2,5\n2;a "b";10\n', "skip = 1"),
+        ('1;Zoë, B;2,5\n2;a "b";10,0\n', "header = true"),
+    ],
+)
+def test_file_saved_in_another_way_has_the_same_rows(content: str | bytes, warning: str) -> None:
+    found, said = read(content)
+    assert found == CLEAN
+    assert warning in said if warning else not said
+
+
+@pytest.mark.parametrize(
+    ("cells", "values"),
+    [
+        ("12/25/2023|3/4/2024", [date(2023, 12, 25), date(2024, 3, 4)]),
+        ("03.04.24|25.12.99", [date(2024, 4, 3), date(1999, 12, 25)]),
+        (
+            "2023/12/25|25-Dec-2023|Dec 25, 2023|Monday, December 25th 2023",
+            [date(2023, 12, 25)] * 4,
+        ),
+        ("1/13/24 12:05 AM|2024-01-02", [datetime(2024, 1, 13, 0, 5), datetime(2024, 1, 2)]),
+        ("13/1/2024 1:02:03.5 pm", [datetime(2024, 1, 13, 13, 2, 3, 500000)]),
+        (
+            "Tue, 2 Jan 2024 10:00:00 +0100|2024-01-02 09:00 UTC|1/2/2024 4:00 EST|1/13/2024 0:00Z",
+            [*[datetime(2024, 1, 2, 9, tzinfo=UTC)] * 3, datetime(2024, 1, 13, tzinfo=UTC)],
+        ),
+        ("9:05 PM|10:00:01", [time(21, 5), time(10, 0, 1)]),
+        ("1,500|2,5|NA", [1.5, 2.5, None]),
+        ("1,500|1,234,567", [1500, 1234567]),
+        ("1.500|\u22121.234,5", [1500.0, -1234.5]),
+        ("1\u00a0500|12", [1500, 12]),
+        ("1.25|2,5", [1.25, 2.5]),
+        *(
+            (cells, cells.split("|"))
+            for cells in (
+                *("1,500|12", "01234|12", "1,5|01,5", "192.168.100.200", "1.2.10|1.13.10"),
+                *("1/2/2024|3/4/2024", "13/1/2024|1/13/2024", "30/02/2024", "555 123 456"),
+                *("2024-01-02 10:00|2024-01-02 10:00Z", "0.5|1234567890123456789", "1|true"),
+            )
+        ),
+    ],
+)
+def test_column_has_one_type_however_its_rows_are_divided(
+    cells: str, values: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = [f"x\t{cell}\n" for cell in cells.split("|")]
+    expected = [("x", value) for value in values]
+    assert read("k\tv\n" + "".join(lines))[0] == expected
+    files = ["k\tv\n" + line for line in lines]
+    assert read(*files[::-1])[0] == expected[::-1]
+    monkeypatch.setattr(convert, "TASK_BYTES", 1000)
+    assert read(*files)[0] == expected
+
+
+@pytest.mark.parametrize("task_bytes", [1000, 1 << 20])
+def test_files_differ_in_their_dialects_and_headers(
+    monkeypatch: pytest.MonkeyPatch, task_bytes: int
+) -> None:
+    monkeypatch.setattr(convert, "TASK_BYTES", task_bytes)
+    found, _ = read("Order ID,v\n1,NA\n", " V;orderid\n9,5;2\n".encode("utf-16"), "3,10.5\n")
+    assert found == [(1, None), (2, 9.5), (3, 10.5)]
+
+
+def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
+    assert read("a,b\n13/01/2024,01/02/2024\n") == ([(date(2024, 1, 13), date(2024, 2, 1))], "")
+
+
+@pytest.mark.parametrize(
+    ("content", "expected", "warning"),
+    [
+        (
+            'a\tb\n1\t"Untitled\n2\tx\n3\t12" single\n',
+            [(1, '"Untitled'), (2, "x"), (3, '12" single')],
+            "stray quote",
+        ),
+        ('a\tb\n1\t"x\n2\ty\n', [(1, '"x'), (2, "y")], "stray quote"),
+        ('a,b,c\n1,",5\n2,",6\n', [(1, ",5\n2,", 6)], "quote = ''"),
+        ("land,2023,2024\nx,1,2\n", [("x", 1, 2)], "read as the header"),
+        ("a,,\n1,2,3\n4,5,6\n", [(1, 2, 3), (4, 5, 6)], ""),
+        ("tags\na|b\nc|d\n", [("a|b",), ("c|d",)], ""),
+        ("k,n\nx,1\nTotal,1\n", [("x", 1), ("Total", 1)], "totals"),
+        ("k;n\nx;1.500\n", [("x", 1.5)], "thousands = '.'"),
+        ("born\n12/25/65\n", [(date(2065, 12, 25),)], "two-digit years"),
+    ],
+)
+def test_doubtful_file_gets_a_warning(content: str, expected: list[Any], warning: str) -> None:
+    found, said = read(content)
+    assert found == expected
+    assert warning in said if warning else not said
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "expected"),
+    [
+        ("1,2\n3,4\n", {"header": True}, [(3, 4)]),
+        ("x\ny\na||b\n", {"skip": 2, "sep": "||", "header": False}, [("a", "b")]),
+        ("a,b\n007,1\n", {"types": {"A": "int", "b": "text"}}, [(7, "1")]),
+        ("a;b\n1,5;1\n", {"types": ["DECIMAL(4,2)", "BOOLEAN"]}, [(Decimal("1.50"), True)]),
+        ("1,x\n", {"columns": {"a": "DOUBLE", "b": "TEXT"}, "auto_detect": False}, [(1.0, "x")]),
+        ("a\n1/2/2024 3:04\n", {"dateformat": "%d/%m/%Y"}, [(datetime(2024, 2, 1, 3, 4),)]),
+        ("a\n1/13/2024\n", {"dateformat": "%d/%m/%Y"}, [("1/13/2024",)]),
+        ("a,b\n20240102,5\n", {"dateformat": "%Y%m%d"}, [(date(2024, 1, 2), 5)]),
+        ("a\n2024.02.01 03h\n", {"timestampformat": "%Y.%d.%m %Hh"}, [(datetime(2024, 1, 2, 3),)]),
+        ("a;b\n1.500;1,500\n", {"decimal_separator": ","}, [(1500, 1.5)]),
+        ("a;b\n1,500;1,5\n", {"thousands": ","}, [(1500, "1,5")]),
+        ("a,b\n-,NA\n1,2\n", {"nullstr": ["-"]}, [(None, "NA"), (1, "2")]),
+        ("a,b\n1,\n", {"all_varchar": True}, [("1", None)]),
+        ("a\nЩи\n".encode("cp1251"), {"encoding": "cp1251"}, [("Щи",)]),
+        ("a,b\n'x,~'y',\"\n", {"quote": "'", "escape": "~"}, [("x,'y", '"')]),
+        ('a,b\n"x,y"\n', {"quote": ""}, [('"x', 'y"')]),
+        ("a,b\n1\n,\n", {"null_padding": True, "keep_empty_rows": True}, [(1, None), (None, None)]),
+        ("a,b\n1,2\n(1 row)\n", {"ignore_errors": True}, [(1, 2)]),
+    ],
+)
+def test_option_overrides_a_guess(content: str, options: Any, expected: list[Any]) -> None:
+    assert read(content, **options)[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ("heder = true", "no option heder. Did you mean header"),
+        ("skip = -1", "skip of read_csv is -1"),
+        ("encoding = 'rot13'", "Give an encoding"),
+        ("encoding = 'ascii'", "it is not ascii near"),
+        ("dateformat = 'DD/MM/YYYY'", "such as '%d/%m/%Y'"),
+        ("types = {'nme': 'INT'}", "names the column nme"),
+        ("types = {'n': 'BLOB'}", "can't be read as BLOB"),
+        ("types = {'n': 'BIGINT'}", r"n can't be BIGINT, because it has '2.5' \(a.csv, row 1\)"),
+        ("names = ['a', 'b', 'c', 'd']", "4 columns are named"),
+    ],
+)
+def test_wrong_option_is_refused(options: str, said: str) -> None:
+    write("a.csv", TEXT)
+    with pytest.raises(grid.SqlError, match=said):
+        grid.sql(f"FROM read_csv('a.csv', {options})")
+
+
+def test_warning_is_printed_only_if_the_query_depends_on_the_guess(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write("a.csv", "k,day,n,zip\nx,1/2/2024,9,01234\ny,3/4/2024,10,12345\nz,,?,12345\n")
+    for query, said in {
+        "SELECT count(*), count(n), max(k), max(zip) FROM 'a.csv' WHERE n <> '?'": "",
+        "SELECT length(day) FROM 'a.csv'": "'1/2/2024' (a.csv, row 1). Write read_csv(…, dateformat",
+        "SELECT max(N) FROM 'a.csv'": "warning: the column n is text, because it has '?' (a.csv, row 3)",
+        "SELECT n AS m FROM 'a.csv' ORDER BY 1": "nullstr = '?'",
+    }.items():
+        grid.sql(query)
+        printed = capsys.readouterr().err
+        assert said in printed if said else not printed
+    for query in ("SELECT max(k), sum(n) FROM 'a.csv'", "SELECT k, n::INT FROM 'a.csv'"):
+        with pytest.raises(
+            grid.SqlError, match=r"column n is text.*'\?' \(a.csv, row 3\)"
+        ) as error:
+            grid.sql(query)
+        assert "column k" not in str(error.value)
+
+
+def test_describe_prints_a_call_that_reads_the_same_rows(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    write("a.csv", "Köln\n\nday;at;n\n25.12.23;1/13/2024 1:00 PM;1.234,5\n".encode("cp1252"))
+    assert [len(row) for row in rows("DESCRIBE 'a.csv'")] == [3] * 3
+    call = capsys.readouterr().err.partition("was read as: ")[2].strip()
+    assert "dateformat = {'day': '%d.%m.%y', 'at': '%m/%d/%Y'}" in call
+    assert rows(f"FROM {call}") == [(date(2023, 12, 25), datetime(2024, 1, 13, 13), 1234.5)]
+    assert not capsys.readouterr().err
+
+
+def test_empty_column_can_be_summed_and_compared() -> None:
+    write("a.csv", "id,v\n1,\n")
+    assert rows("SELECT sum(v), avg(v), max(v > 1), max(v = 'x') FROM 'a.csv'") == [(None,) * 4]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_values_survive_any_division_into_blocks_and_tasks(
+    monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    chance = random.Random(seed)
+    monkeypatch.setattr(readers, "BLOCK_BYTES", chance.randrange(5, 200))
+    monkeypatch.setattr(convert, "TASK_BYTES", chance.choice([500, 1 << 20]))
+    marks = ["a", "é", ",", '"', " ", *chance.choice([[], ["\n", "\r\n", "\\"]])]
+    expected = [
+        (n, *("".join(chance.choices(marks, k=6)) + "z" for _ in range(2))) for n in range(60)
+    ]
+    out = io.StringIO()
+    end = chance.choice(["\n", "\r\n"])
+    csv.writer(out, lineterminator=end).writerows([("n", "a", "b"), *expected])
+    assert read(out.getvalue().encode(chance.choice(["utf-8", "utf-16"])))[0] == expected
+
+
+@pytest.mark.parametrize("before", [0, 9, 30])
+@pytest.mark.parametrize("filler", ["x", "\n"])
+def test_limit_of_a_row_holds_wherever_the_row_is(
+    monkeypatch: pytest.MonkeyPatch, before: int, filler: str
+) -> None:
+    monkeypatch.setattr(readers, "BLOCK_BYTES", 50)
+    monkeypatch.setattr(csv_text, "ROW_BYTES_MAX", 200)
+    start = "a,b\n" + "1,y\n" * before
+    assert len(read(f'{start}2,"{filler * 195}"\n3,z\n')[0]) == before + 2
+    with pytest.raises(grid.SqlError, match="longer than the limit"):
+        read(f'{start}2,"{filler * 196}"\n3,z\n')
+
+
+def test_share_of_an_earlier_leader_is_read_by_that_release_s_rules() -> None:
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    write("a.csv", "1;2;3\n12/25/2023;1,5;7\n;;\n")
+    (file,) = grid.files(Path("a.csv").absolute())
+    whole = readers.Chunk(file, "csv", {})
+    part = readers.Chunk(file.part(6, file.size - 6), "csv", {}, b"1;2;3\n", 6)
+    schema = pa.schema({"1": pa.string(), "2": pa.string(), "3": pa.int64()})
+    assert convert.read_files([whole]).schema == convert.read_files([part]).schema == schema
+    wider = schema.set(2, pa.field("3", pa.float64()))
+    written = pq.read_table(Path(convert.read_files([part], wider).file))
+    assert written.schema == wider
+    assert written.to_pydict() == {"1": ["12/25/2023", None], "2": ["1,5", None], "3": [7.0, None]}
