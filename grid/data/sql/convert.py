@@ -1,4 +1,4 @@
-"""Converts CSV, JSON and Arrow files to Parquet, in parallel tasks, before a query is planned.
+"""Converts CSV, JSON, Excel and Arrow files to Parquet, in tasks, before a query is planned.
 
 Converting first has three advantages: column types are inferred from all rows rather than a sample,
 the columns of different files are matched by name, and the planner knows the table's size.
@@ -25,7 +25,7 @@ from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
 from grid.data.sql.reading.columns import Evidence, Reading
 from grid.data.sql.reading.notations import ORDERS
-from grid.data.sql.reading.options import OF_871222D, of_csv
+from grid.data.sql.reading.options import OF_871222D, checked
 from grid.data.sql.reading.share import Share, read_share
 from grid.data.sql.table import Table, check_spelling
 
@@ -69,7 +69,7 @@ def to_table(
     table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
     `read_csv(...)`. Raises SqlError if the files can't be read or don't fit together.
     """
-    options = of_csv(options or {}) if kind in CSV else options
+    options = checked(kind, options or {})
     whole = [
         Chunk(
             file,
@@ -126,13 +126,14 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
         column: known.reading(rules[column], usual[0] if len(usual) == 1 else None)
         for column, known in evidence.items()
     }
+    notes = [note for result in results for note in result.notes]
     why_text, remarks = findings.explained(
         name,
         chunks[0].kind,
         evidence,
         readings,
         {column: each.kind for column, each in rules.items()},
-        [note for result in results for note in result.notes],
+        notes,
         options,
     )
     given = pa.schema(
@@ -155,7 +156,10 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
             )
         results[at] = result
     files = [result.file for result in results if result.file is not None]
-    return Table(files, why_text=why_text, remarks=remarks)
+    # Some losses show only when values get the type of the whole table.
+    told = {note.kind for note in notes}
+    late = [note for result in results for note in result.notes if note.kind not in told]
+    return Table(files, why_text=why_text, remarks=(*remarks, *findings.warnings(late)))
 
 
 def _combined(shares: list[Share]) -> dict[str, Evidence]:
@@ -184,7 +188,7 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
     file = chunk.file
     if (
         file.size <= TASK_BYTES
-        or chunk.kind == "arrow"
+        or chunk.kind in ("arrow", "xlsx")
         or formats.codec_of(file)
         or chunk.rows is not None
     ):
@@ -216,9 +220,8 @@ def _cut(chunk: Chunk) -> Iterator[Chunk]:
 
 def _cost(chunk: Chunk) -> int:
     """Estimate the work of parsing `chunk`, as a number of uncompressed bytes."""
-    return max(
-        FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if formats.codec_of(chunk.file) else 1)
-    )
+    is_packed = formats.codec_of(chunk.file) or chunk.kind == "xlsx"
+    return max(FILE_BYTES_MIN, chunk.file.size * (COMPRESSION_RATIO if is_packed else 1))
 
 
 def _shares(chunks: list[Chunk]) -> Iterator[list[Chunk]]:

@@ -131,6 +131,9 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     data, skipped = [], []
     for each, tail in zip(found, tails, strict=True):
         file = each.file
+        # Excel keeps such a lock file beside a workbook that is open.
+        if file.name.startswith("~$") and formats.of_path(file, "") == "xlsx":
+            continue
         is_alike = file.suffix in suffixes or not suffixes
         if is_asked_for(tail) and (is_alike or not is_bare):
             is_data = True

@@ -113,6 +113,8 @@ def identified(file: grid.File) -> tuple[str, grid.File]:
     if formats.CODECS.get(suffix) != formats.codec_of(file):
         file = StoredFile(name + suffix, *file.extents)
     is_json = re.match(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff)?[\s\x00]*[\[{]", head)
+    # Many programs export delimited text under a name that ends in .xls.
+    named = "" if named == "xlsx" else named
     return kind or named or ("json" if is_json else "csv"), file
 
 

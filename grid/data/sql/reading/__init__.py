@@ -9,7 +9,7 @@ A reader doesn't decide what text means. It marks such a column with `columns.gu
 is then decided for the whole table. Among its blocks, a reader may yield a `readers.Note` to warn
 of a guess.
 
-`share.py` drives the readers and writes Parquet. `columns.py` decides types, with `notations.py`,
-`times.py` and `schemas.py`. `options.py` checks the user's options, `findings.py` words the
-guesses, and `advice.py` prints those that concern a query.
+The readers are the `*_files.py`. `share.py` drives them and writes Parquet. `columns.py` decides
+types, with `notations.py`, `times.py` and `schemas.py`. `options.py` checks the user's options,
+`findings.py` words the guesses, and `advice.py` prints those that concern a query.
 """

@@ -9,9 +9,9 @@ from typing import Any
 
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note, opened
-from grid.data.sql.reading import arrow_files, csv_files, json_files
+from grid.data.sql.reading import arrow_files, csv_files, excel_files, json_files
 
-READERS = {"json": json_files.blocks, "arrow": arrow_files.blocks}
+READERS = {"json": json_files.blocks, "xlsx": excel_files.blocks, "arrow": arrow_files.blocks}
 """The reader for each format. All other formats are read as CSV."""
 
 

@@ -24,14 +24,32 @@ SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
 
 
-def guessed(name: str, only_times: bool = False) -> Any:
+def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> Any:
     """Return the field for a column of text whose type is to be decided for the whole table.
 
-    With `only_times`, the column can become a date or a time, but not a number or a boolean.
+    With `only_times`, the column can become a date or a time, but not a number or a boolean, unless
+    other rows have such values. `has_floats` says that some values were stored as floats, so their
+    points are decimal points.
     """
     import pyarrow as pa
 
-    return pa.field(name, pa.string(), metadata={"guess": "times" if only_times else "all"})
+    guess = "times" if only_times else "floats" if has_floats else "all"
+    return pa.field(name, pa.string(), metadata={"guess": guess})
+
+
+def any_case(name: str, kind: Any) -> Any:
+    """Return the field for a column whose structs' members are matched in any case.
+
+    Its reader must be able to give the values any wider type, in the second pass.
+    """
+    import pyarrow as pa
+
+    return pa.field(name, kind, metadata={"case": "any"})
+
+
+def is_any_case(column: Any) -> bool:
+    """Return whether the Arrow field `column` was made by `any_case`."""
+    return b"case" in (column.metadata or ())
 
 
 def is_guessed(column: Any) -> bool:
@@ -117,6 +135,9 @@ class Evidence:
     """False unless the values seem to be codes of one length, such as 01234."""
     old_year: Cell | None = None
     """A date whose two-digit year may belong to the previous century."""
+    has_unquoted: bool = False
+    """False if all values are strings of JSON, which don't become numbers or booleans."""
+    is_any_case: bool = False
 
     def __add__(self, other: Evidence) -> Evidence:
         import pyarrow as pa
@@ -127,7 +148,9 @@ class Evidence:
             kinds = other.kinds if kinds is None else kinds
         else:
             wider = {
-                n: schemas.wider(k, other.kinds[n]) for n, k in kinds.items() if n in other.kinds
+                n: schemas.wider(k, other.kinds[n], other.is_any_case)
+                for n, k in kinds.items()
+                if n in other.kinds
             }
             unfit = (pa.string(), pa.float64()) if has_huge else (pa.string(),)
             kinds = {notation: kind for notation, kind in wider.items() if kind not in unfit}
@@ -145,12 +168,22 @@ class Evidence:
             self.resembles_values or other.resembles_values,
             self.sorts_as_text and other.sorts_as_text,
             self.old_year or other.old_year,
+            self.has_unquoted or other.has_unquoted,
+            self.is_any_case or other.is_any_case,
         )
+
+    @property
+    def is_quoted(self) -> bool:
+        """True if the values would be numbers or booleans if they were not strings of JSON."""
+        import pyarrow as pa
+
+        kinds = (self.kinds or {}).values()
+        return bool(kinds) and not self.has_unquoted and not any(map(pa.types.is_temporal, kinds))
 
     @property
     def rivals(self) -> list[Notation]:
         """The notations that fit equally well but give different values. There may be none."""
-        fitting = [*(self.kinds or ())]
+        fitting = [] if self.is_quoted else [*(self.kinds or ())]
         group = next(
             (each for each in (ORDERS, (POINT, COMMA)) if fitting[:1] and fitting[0] in each), ()
         )
@@ -164,7 +197,9 @@ class Evidence:
         if self.kinds is None:
             # A column of nothing but markers remains text, since "NA" may mean North America.
             return Reading(rules.kind or (pa.string() if self.has_markers else pa.null()))
-        if not self.kinds or (self.rivals and usual not in self.rivals):
+        if not self.kinds or self.is_quoted or (self.rivals and usual not in self.rivals):
+            return Reading(pa.string())
+        if self.is_text and any(map(pa.types.is_nested, self.kinds.values())):
             return Reading(pa.string())
         notation = usual if usual and self.rivals else next(iter(self.kinds))
         return Reading(self.kinds[notation], notation)
@@ -187,23 +222,25 @@ def examined(
             return known, {}
         kind = rules.kind or schemas.wider(pa.null(), values.type)
         kinds = {each: kind for each in allowed if kind != pa.string() and each.keeps(kind)}
-        return known + Evidence(kinds), {}
+        return known + Evidence(kinds, has_unquoted=True, is_any_case=is_any_case(column)), {}
     known = known if known.is_text else replace(known, is_text=True)
     if known.kinds == {} or values.null_count == len(values):
         return known, {}
     if (texts := _trimmed(values, rules)).null_count == len(texts):
         return known + Evidence(has_markers=True), {}
-    only_times = column.metadata[b"guess"] == b"times" and rules.kind is None
+    has_unquoted = column.metadata[b"guess"] != b"times" or rules.kind is not None
+    if column.metadata[b"guess"] == b"floats":
+        allowed = [each for each in allowed if each.keeps(pa.float64())]
 
     def add(part: Any) -> tuple[Evidence, dict[Notation, Any]]:
         found = notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
         if found is None:
             return known, {}
-        found = {n: v for n, v in found.items() if not only_times or pa.types.is_temporal(v.type)}
         best = next(iter(found.values()), texts)
         limits = pc.min_max(best).as_py().values() if best.type == pa.int64() else ()
         kinds = {notation: each.type for notation, each in found.items()}
-        return known + Evidence(kinds, has_huge=any(abs(n) >= 10**18 for n in limits)), found
+        has_huge = any(abs(n) >= 10**18 for n in limits)
+        return known + Evidence(kinds, has_huge=has_huge, has_unquoted=has_unquoted), found
 
     def cell(at: int) -> Cell:
         return Cell(texts[at].as_py(), file, None if row is None else row + at)

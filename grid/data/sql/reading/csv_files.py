@@ -32,7 +32,7 @@ WARNINGS = {
     "total": "ends with a row that may hold totals, but was read as data: '{}'. Leave it out with "
     "WHERE, or remove it",
 }
-_TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?):?")
+TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?):?")
 _UNIT_SEPARATOR = "\x1f"
 
 
@@ -98,7 +98,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     cells = [
         each.decode(errors="replace").strip() for row in last for each in layout.syntax.fields(row)
     ]
-    if _TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
+    if TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
         tell("total", last[0])
     yield from notes()
     guessed = {

@@ -68,7 +68,7 @@ def guess(
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     texts, rows = _rows(sample, syntax)
     doubts = {}
-    title = 0 if "skip" in options else _title(rows, options.get("header", True))
+    title = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     if said := next(
         (text for text, row in zip(texts[:title], rows, strict=False) if any(row)), b""
     ):
@@ -84,7 +84,7 @@ def guess(
     text, given = texts[title].rstrip(b"\r\n"), options.get("names", ())
     has_header = options.get("header")
     if has_header is None:
-        has_header, is_sure = _is_header(first, body, given or known)
+        has_header, is_sure = is_header(first, body, given or known)
         if not is_sure:
             doubts["header"] = (
                 f"begins with '{shown(text)}', which was read as "
@@ -97,18 +97,12 @@ def guess(
         raise ValueError(f"{len(given)} columns are named, but it has {len(first)}: {shown(text)}")
     own = first if has_header else known if len(known) == len(first) else [""] * len(first)
     own = [*given, *own[len(given) :]]
-    names: dict[str, None] = {}
-    for at, name in enumerate(own):
-        name = name or f"column{at}"
-        while name in names:
-            name += f"_{at}"
-        names[name] = None
     unnamed = len([*itertools.takewhile(lambda name: not name, own[:0:-1])])
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
         is_padded = not re.search(syntax.pattern(r"D[^ ]"), _unquoted(text, syntax))
     layout = Layout(
         syntax,
-        tuple(names),
+        tuple(unique(own)),
         skip + skipped,
         text if has_header else b"",
         unnamed if has_header and not verbatim else 0,
@@ -116,6 +110,17 @@ def guess(
         doubts,
     )
     return layout, blocks
+
+
+def unique(own: Sequence[str]) -> list[str]:
+    """Return a header's names `own`, with names for those that are empty or repeated."""
+    names: dict[str, None] = {}
+    for at, name in enumerate(own):
+        name = name or f"column{at}"
+        while name in names:
+            name += f"_{at}"
+        names[name] = None
+    return [*names]
 
 
 def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:
@@ -173,7 +178,7 @@ def _fit(rows: list[Row]) -> tuple[float, float, int]:
     The right delimiter gives all rows the width of the header. If several do, the right one leaves
     fewer other delimiters within text.
     """
-    rows = [row for row in rows[_title(rows, True) :] if row != [""]]
+    rows = [row for row in rows[title_rows(rows, True) :] if row != [""]]
     if not rows or len(rows[0]) == 1:
         return 0, 0, 0
     width = len(rows[0])
@@ -183,7 +188,7 @@ def _fit(rows: list[Row]) -> tuple[float, float, int]:
     return even, -mixed / len(cells), width
 
 
-def _title(rows: list[Row], has_header: bool) -> int:
+def title_rows(rows: list[Row], has_header: bool) -> int:
     """Return the number of rows above the table.
 
     Those rows are empty, or narrower than the table, or mostly empty with nothing at their end. The
@@ -221,7 +226,7 @@ def _is_value(cell: str) -> bool:
     return resembles_value(cell) or cell.lower() in ("true", "false")
 
 
-def _is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, bool]:
+def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, bool]:
     """Return whether the row `first` is a header, and whether that is beyond doubt."""
     if {*map(folded, first)} & {*map(folded, known)} and not all(map(_is_value, first)):
         return True, True

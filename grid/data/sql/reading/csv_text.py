@@ -81,11 +81,14 @@ def encoding_of(head: bytes) -> str:
     return ""
 
 
-def lines(data: Any, encoding: str, tell: Tell, size: int = 0) -> Iterator[bytes]:
+def lines(
+    data: Any, encoding: str, tell: Tell, size: int = 0, splits: bool = False
+) -> Iterator[bytes]:
     """Yield the file `data` in UTF-8, in blocks of about `size` bytes that end at line ends.
 
     Without an `encoding`, lines that are not UTF-8 are read as Windows-1252. Raises ValueError if
-    the file doesn't have the `encoding`, or if a line is too long.
+    the file doesn't have the `encoding`, or if a line is too long. With `splits`, such a line is
+    yielded in several blocks instead.
     """
     size = size or readers.BLOCK_BYTES
     block = data.read(max(size, 4))
@@ -101,8 +104,8 @@ def lines(data: Any, encoding: str, tell: Tell, size: int = 0) -> Iterator[bytes
         except UnicodeError as error:
             near = error.object[max(0, error.start - 20) :] if hasattr(error, "start") else b""  # type: ignore[attr-defined]
             raise ValueError(
-                f"it is not {encoding} near '{shown(near)}'. Name its encoding, as in "
-                "read_csv(…, encoding = 'windows-1252')"
+                f"it is not {encoding} near '{shown(near)}'. Name its encoding with an option such "
+                "as encoding = 'windows-1252'"
             ) from None
         # A CR at the very end may be the first half of a CRLF.
         end = block.rfind(b"\n") + 1 or block.rfind(b"\r", 0, -1) + 1
@@ -111,7 +114,10 @@ def lines(data: Any, encoding: str, tell: Tell, size: int = 0) -> Iterator[bytes
         else:
             block, rest = b"", rest + block
         if len(rest) > ROW_BYTES_MAX:
-            raise _too_long(rest)
+            if not splits:
+                raise _too_long(rest)
+            end = len(rest.rstrip(b"\r" + bytes(range(128, 256))))
+            block, rest = block + rest[:end], rest[end:]
         if block:
             block = block.removeprefix(codecs.BOM_UTF8) if is_first else block
             is_first = False

@@ -41,7 +41,7 @@ def explained(
     import pyarrow as pa
 
     function = FUNCTIONS.get(kind, f"read_{kind}")
-    why_text, remarks = {}, [*_warnings(notes)]
+    why_text, remarks = {}, [*warnings(notes)]
     has_commas = any(each.notation == COMMA for each in readings.values()) or any(
         note.kind == "layout" and "delim = ';'" in note.text for note in notes
     )
@@ -76,13 +76,12 @@ def explained(
                 "decimal_separator = '.'"
             )
             remarks.append(Remark(said, "used", column))
-    if function == "read_csv":
-        calls = _calls(name, evidence, readings, notes, options)
-        remarks += [Remark(call, "described") for call in calls]
+    calls = _calls(function, name, evidence, readings, notes, options)
+    remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remarks)
 
 
-def _warnings(notes: Sequence[Note]) -> Iterator[Remark]:
+def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
     """Yield one warning for each kind of note, however many files have it."""
     for kind in dict.fromkeys(note.kind for note in notes if note.kind != "layout"):
         first, *others = (note for note in notes if note.kind == kind)
@@ -102,6 +101,9 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         return "its values have different types"
     if example is None:
         return f"it has nothing but markers such as NA. If they stand for numbers, write {typed}"
+    if known.is_quoted:
+        typed = typed.replace("DOUBLE", sql_type(next(iter((known.kinds or {}).values()))))
+        return f"its values are strings, such as {_quoted(example)}. To convert them, write {typed}"
     if known.rivals[:1] == [POINT]:
         gap = " " if " " in example.text else ","
         return (
@@ -131,13 +133,14 @@ def _reason(column: str, known: Evidence, function: str) -> str:
 
 
 def _calls(
+    function: str,
     name: str,
     evidence: Mapping[str, Evidence],
     readings: Mapping[str, Reading],
     notes: Sequence[Note],
     options: Mapping[str, Any],
 ) -> Iterator[str]:
-    """Yield the call of `read_csv` that would leave nothing to guess."""
+    """Yield the call of `function`, such as `read_csv`, that would leave nothing to guess."""
     parsed = {column: each for column, each in readings.items() if evidence[column].is_text}
     fixed: dict[str, Any] = {}
     patterns = {
@@ -160,12 +163,12 @@ def _calls(
     fixed["types"] = {
         column: kind for column, each in parsed.items() if (kind := sql_type(each.kind))
     }
-    settled = ("delim", "quote", "escape", "header", "skip", "encoding", "types")
+    settled = ("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet")
     fixed |= {key: value for key, value in options.items() if key not in settled}
     rest = "".join(f", {key} = {literal(value)}" for key, value in fixed.items() if value != {})
     layouts = {note.text: note.file for note in reversed(notes) if note.kind == "layout"}
     if len(layouts) == 1:
-        yield f"the table was read as: read_csv({literal(name)}, {next(iter(layouts))}{rest})"
+        yield f"the table was read as: {function}({literal(name)}, {next(iter(layouts))}{rest})"
         return
     for layout, file in [*layouts.items()][-LAYOUTS_SHOWN:]:
-        yield f"files such as {file} were read as: read_csv({literal(file)}, {layout}{rest})"
+        yield f"files such as {file} were read as: {function}({literal(file)}, {layout}{rest})"

@@ -1,26 +1,249 @@
-"""Reads JSON Lines files, and JSON files that hold one array."""
+"""Reads JSON Lines files, and files of JSON arrays or of objects that span several lines.
+
+Arrow's parser is fast, but it rejects a field whose type changes, and rounds large integers. Each
+block is given to Arrow first. If that fails or may have lost something, `json_records.py` parses
+the block instead. Both ways give the same values.
+
+A string never becomes a number on its own, but strings may become dates or times. For a column that
+is decided by `columns.py`. Within an object or an array, each block gets the type that fits its
+strings, and blocks that disagree are read again with the type of the whole table.
+"""
 
 from __future__ import annotations
 
 import codecs
+import contextlib
 import io
+import itertools
 import json
+import re
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any
 
 from grid.data.sql import readers
-from grid.data.sql.readers import Chunk
+from grid.data.sql.readers import Chunk, CutInQuotes, Note
+from grid.data.sql.reading import columns, csv_text, json_records, notations
+from grid.data.sql.reading.json_records import Scanner, Tell
+from grid.data.sql.reading.options import literal
+from grid.data.sql.reading.schemas import NO_MEMBER, folded
+
+WARNINGS = {
+    "encoding": "is not UTF-8, so it was read as Windows-1252: '{}'. To name its encoding, write "
+    "read_json(…, encoding = 'windows-1252')",
+    "duplicate": "has an object with the key '{}' twice. The last value was read",
+    "rounded": "has the integer {} among fractions, so it was rounded. To keep its digits, give "
+    "its column a type, as in read_json(…, types = {{'id': 'VARCHAR'}})",
+}
+_LONG_INTEGER = re.compile(rb"[:,\[]\s*-?\d{16,}\s*[,\]}]")
 
 
 def is_record(line: bytes) -> bool:
-    """Return whether `line` is a complete JSON object."""
+    """Return whether `line` is a complete JSON object, in an encoding that extends ASCII."""
     try:
-        return isinstance(json.loads(line), dict)
-    except ValueError:
+        return isinstance(json.loads(line.decode("utf-8-sig", "replace")), dict)
+    except (ValueError, RecursionError):
         return False
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    """Yield the rows of `chunk` as tables, and notes.
+
+    Raises ValueError for invalid JSON. A part of a file raises CutInQuotes instead, because it may
+    have been cut within a row, and because only the whole file tells the number of a line.
+    """
+    if chunk.options is None:
+        yield from _blocks_of_871222d(chunk, data, schema)
+        return
+    told: dict[str, Any] = {}
+    encoding = chunk.options.get("encoding") or csv_text.encoding_of(data.peek(200)[:200])
+    pieces = csv_text.lines(data, chunk.options.get("encoding", ""), told.setdefault, splits=True)
+    parser = _Parser(chunk, schema, told.setdefault)
+    try:
+        for piece in itertools.chain(pieces, [b""]):
+            table = parser.table(piece)
+            for kind, text in told.items():
+                yield Note(kind, chunk.file.name, WARNINGS[kind].format(csv_text.shown(text)))
+            if table is not None:
+                yield table
+    except RecursionError:
+        raise ValueError("its values are nested too deeply") from None
+    except ValueError:
+        if chunk.first_line:
+            raise CutInQuotes from None
+        raise
+    if not chunk.start:
+        named = f", encoding = {literal(encoding)}" * bool(encoding)
+        yield Note("layout", chunk.file.name, f"format = '{parser.scanner.form}'{named}")
+
+
+class _Parser:
+    """Turns consecutive pieces of a file into tables. `schema` is that of `blocks`."""
+
+    def __init__(self, chunk: Chunk, schema: Any, tell: Tell) -> None:
+        self._options, self._tell = chunk.options or {}, tell
+        self.scanner = Scanner(tell, self._options.get("ignore_errors", False))
+        self._fields = {} if schema is None else {each.name: each for each in schema}
+        self._fields = {n: each for n, each in self._fields.items() if n not in chunk.constants}
+        self._is_final = schema is not None
+        self._names: list[str] = [*(self._fields or self._options.get("names", ()))]
+        """The columns to yield. If there are none, the rows tell."""
+        self._wanted = {*map(folded, self._names or chunk.columns)}
+        self._typed = {*map(folded, self._options.get("types", ()))}
+        self._known = _without_times([*self._fields.values()]) if self._is_final else None
+        """The fields with which Arrow's parser is tried first."""
+
+    def table(self, piece: bytes) -> Any:
+        """Return the rows that end in `piece`, or None. The last piece must be empty."""
+        import pyarrow as pa
+
+        if (table := self._by_arrow(piece)) is not None:
+            self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
+            count, names = len(table), self._kept(table.schema.names)
+            found = [self._column(name, table[name].chunk(0), {str}) for name in names]
+        elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
+            count, values = len(rows), json_records.members(rows, self._names)
+            found = [self._by_python(name, values[name]) for name in self._kept([*values])]
+        else:
+            return None
+        if not found:
+            return pa.table({"": pa.nulls(count)}).select([])
+        return pa.table([each for _, each in found], pa.schema(field for field, _ in found))
+
+    def _kept(self, names: list[str]) -> list[str]:
+        wanted = [name for name in names if not self._wanted or folded(name) in self._wanted]
+        return self._names or wanted or names[: not self._is_final]
+
+    def _is_typed(self, name: str) -> bool:
+        """Return whether the user has chosen the column's type. It is then parsed from text."""
+        return bool(self._options.get("all_varchar")) or folded(name) in self._typed
+
+    def _by_arrow(self, piece: bytes) -> Any:
+        """Return the rows of `piece` with all strings unparsed, or None if that isn't safe."""
+        import pyarrow as pa
+
+        if not self.scanner.is_between_rows or not re.match(rb"\s*{", piece):
+            return None
+        table = _parsed(piece, self._known)
+        if table is None and self._known and not self._is_final:
+            table = _parsed(piece, None)
+        if table is None:
+            return None
+        # Arrow parses some times by itself, and drops their zones.
+        if (fields := _without_times([*table.schema])) != [*table.schema]:
+            table = _parsed(piece, fields)
+        if not self._is_final:
+            self._known = fields
+        if table is None or not {*self._names} <= {*table.schema.names}:
+            return None
+        for name in self._kept(table.schema.names):
+            kind = table[name].type
+            if self._is_final and pa.field(name, kind) not in (self._known or ()):
+                return None
+            if self._is_typed(name) and kind not in (pa.string(), pa.null()):
+                return None
+            if not _is_faithful(table[name].chunk(0), piece):
+                return None
+        return table if _are_distinct(table.schema.names) else None
+
+    def _by_python(self, name: str, values: list[Any]) -> tuple[Any, Any]:
+        import pyarrow as pa
+
+        kind = pa.string() if self._is_typed(name) else None
+        if self._is_final:
+            (field,) = _without_times([self._fields[name]])
+            kind = field.type
+        classes = {*map(type, values)} - {type(None)}
+        return self._column(name, json_records.array(values, kind, self._tell), classes)
+
+    def _column(self, name: str, values: Any, classes: set[type]) -> tuple[Any, Any]:
+        """Return a column's field and final values. If it is text, `classes` tells from what."""
+        import pyarrow as pa
+
+        field = self._fields.get(name)
+        if pa.types.is_nested(values.type):
+            allowed = columns.rules_of(name, self._options).notations
+            notation = next(each for each in allowed if isinstance(each, notations.Calendar))
+            values = _with_times(values, None if field is None else field.type, notation)
+        if field is not None:
+            return field, values
+        if values.type != pa.string() or (classes & {dict, list} and not self._is_typed(name)):
+            return columns.any_case(name, values.type), values
+        return columns.guessed(name, classes == {str}, has_floats=Decimal in classes), values
+
+
+def _parsed(piece: bytes, fields: list[Any] | None) -> Any:
+    """Return Arrow's table of `piece`, with the types of `fields`, or None if Arrow rejects it."""
+    import pyarrow as pa
+    import pyarrow.json
+
+    schema = pa.schema(fields) if fields else None
+    with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
+        return pyarrow.json.read_json(
+            pa.BufferReader(piece),
+            pyarrow.json.ReadOptions(use_threads=False, block_size=len(piece) + 1),
+            pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=True),
+        ).combine_chunks()
+    return None
+
+
+def _are_distinct(names: list[str]) -> bool:
+    return len({*map(folded, names)}) == len(names)
+
+
+def _is_faithful(values: Any, piece: bytes) -> bool:
+    """Return False if `values` may have a rounded integer, or keys that differ only in case."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    if pa.types.is_struct(values.type):
+        names = [each.name for each in values.type]
+        return _are_distinct(names) and all(_is_faithful(each, piece) for each in values.flatten())
+    if pa.types.is_list(values.type):
+        return _is_faithful(values.values, piece)
+    if values.type == pa.float64() and (pc.max(pc.abs(values)).as_py() or 0) >= 1 << 53:
+        return not _LONG_INTEGER.search(piece)
+    return True
+
+
+def _without_times(fields: list[Any]) -> list[Any]:
+    """Return `fields` with text in place of dates and times, at any depth."""
+    import pyarrow as pa
+
+    def changed(kind: Any) -> Any:
+        if pa.types.is_struct(kind):
+            return pa.struct(_without_times([*kind]))
+        if pa.types.is_list(kind):
+            return pa.list_(changed(kind.value_type))
+        return pa.string() if pa.types.is_temporal(kind) else kind
+
+    return [pa.field(each.name, changed(each.type)) for each in fields]
+
+
+def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
+    """Parse the strings within `values` that are times by the type `kind`, or by default all those
+    that can be parsed.
+    """
+    import pyarrow as pa
+
+    if pa.types.is_struct(values.type):
+        found = {
+            each.name: _with_times(inner, None if kind is None else kind[each.name].type, notation)
+            for each, inner in zip(values.type, values.flatten(), strict=True)
+        } or {NO_MEMBER: pa.nulls(len(values))}
+        return pa.StructArray.from_arrays([*found.values()], [*found], mask=values.is_null())
+    if pa.types.is_list(values.type):
+        items = _with_times(values.values, None if kind is None else kind.value_type, notation)
+        return pa.ListArray.from_arrays(values.offsets, items, mask=values.is_null())
+    if values.type != pa.string() or kind == pa.string():
+        return values
+    if values.null_count == len(values):
+        return pa.nulls(len(values), kind)
+    return notations.parsed(values, [notation], kind).get(notation, values)
+
+
+def _blocks_of_871222d(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    """Read a chunk exactly as that release does, since its peers read the table's other chunks."""
     import pyarrow as pa
     import pyarrow.json
 

@@ -30,8 +30,10 @@ OF_871222D: dict[str, Any] = {
 """The options that give the reading of release 871222d. `verbatim`, which users can't give, turns
 off all repairs and all notations but the plain one.
 """
+RANGE = re.compile(r"([A-Z]{1,3})?([1-9][0-9]*)?(?::([A-Z]{1,3})?([1-9][0-9]*)?)?")
+"""Matches cells of a sheet, such as `B2:D9`. A side that is left out is the sheet's edge."""
 TYPE_NAMES = {
-    "string": ("VARCHAR", "TEXT", "STRING", "CHAR", "UUID", "UTF8"),
+    "string": ("VARCHAR", "TEXT", "STRING", "CHAR", "UUID", "UTF8", "JSON"),
     "int64": ("BIGINT", "INT8", "LONG", "INT64"),
     "int32": ("INTEGER", "INT", "INT4"),
     "int16": ("SMALLINT", "INT2"),
@@ -123,7 +125,8 @@ def _is_encoding(value: Any) -> bool:
 
 _FLAG = _is_flag, "true or false"
 _FORMAT = _is_format, "a format such as '%d/%m/%Y', or one for each column: {'day': '%d/%m/%Y'}"
-CSV: dict[str, tuple[Callable[[Any], bool], str]] = {
+Checks = dict[str, tuple[Callable[[Any], bool], str]]
+CSV: Checks = {
     "header": _FLAG,
     "delim": (
         lambda value: isinstance(value, str) and bool(re.fullmatch(r'[^"\r\n\0]{1,4}', value)),
@@ -152,28 +155,64 @@ CSV: dict[str, tuple[Callable[[Any], bool], str]] = {
     "sample_size": (lambda value: type(value) is int, "a number"),
 }
 """The options of `read_csv`, each with a test of its value and a description of valid values."""
+_OF_VALUES: Checks = {
+    "types": (lambda value: _are_texts(value, dict), CSV["types"][1]),
+    **{key: CSV[key] for key in ("dateformat", "timestampformat", "all_varchar")},
+    **{key: CSV[key] for key in ("decimal_separator", "thousands")},
+}
+JSON: Checks = {
+    "format": (
+        lambda value: value in ("auto", "array", "newline_delimited", "nd", "unstructured"),
+        "'auto', 'array', 'newline_delimited' or 'unstructured'",
+    ),
+    **_OF_VALUES,
+    **{key: CSV[key] for key in ("columns", "encoding", "ignore_errors", "sample_size")},
+    "auto_detect": _FLAG,
+    "maximum_object_size": CSV["sample_size"],
+}
+XLSX: Checks = {
+    "sheet": (lambda value: isinstance(value, str), "a sheet's name, such as 'Sheet1'"),
+    "range": (
+        lambda value: (
+            isinstance(value, str) and bool(RANGE.fullmatch(value.upper().replace("$", "")))
+        ),
+        "cells such as 'B2:D9' or 'B2:D'",
+    ),
+    **{key: CSV[key] for key in ("header", "skip")},
+    **_OF_VALUES,
+}
 
 
-def of_csv(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options of `read_csv` by their main names. Raises SqlError if one is invalid."""
+def checked(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options for files of the format `kind` by their main names.
+
+    Raises SqlError if one is invalid.
+    """
+    others = {"json": ("read_json", JSON), "xlsx": ("read_xlsx", XLSX)}
+    function, allowed = others.get(kind, ("read_csv", CSV))
     options = {}
     for name, value in given.items():
-        if (key := ALIASES.get(name, name)) not in CSV:
-            known = [*CSV, "filename", "union_by_name", "hive_partitioning"]
-            close = difflib.get_close_matches(name, [*known, *ALIASES], 1, 0.75)
+        if (key := ALIASES.get(name, name)) not in allowed:
+            known = [*allowed, "filename", "union_by_name", "hive_partitioning"]
+            close = difflib.get_close_matches(
+                name,
+                [*known, *(each for each, main in ALIASES.items() if main in allowed)],
+                1,
+                0.75,
+            )
             advice = f"Did you mean {close[0]}?" if close else f"It has: {', '.join(known)}"
-            raise SqlError(f"read_csv has no option {name}. {advice}")
-        is_valid, wanted = CSV[key]
+            raise SqlError(f"{function} has no option {name}. {advice}")
+        is_valid, wanted = allowed[key]
         if not is_valid(value):
-            raise SqlError(f"the option {name} of read_csv is {literal(value)}. Give {wanted}")
+            raise SqlError(f"the option {name} of {function} is {literal(value)}. Give {wanted}")
         options[key] = value.replace(r"\t", "\t") if key == "delim" else value
     if columns := options.pop("columns", None):
         options |= {"names": [*columns], "types": columns}
-    if not options.pop("auto_detect", True):
+    if not options.pop("auto_detect", True) and allowed is CSV:
         fixed = {"header": False, "skip": 0, "delim": ",", "encoding": "utf-8", "escape": ""}
         options = fixed | {"all_varchar": True} | options
     if options.get("thousands") == options.get("decimal_separator", "?"):
-        raise SqlError("the options thousands and decimal_separator of read_csv must differ")
+        raise SqlError(f"the options thousands and decimal_separator of {function} must differ")
     types = options.get("types", ())
     for name in types.values() if isinstance(types, dict) else types:
         arrow_type(name)

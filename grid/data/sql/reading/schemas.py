@@ -27,17 +27,19 @@ def conformed(block: Any, schema: Any) -> Any:
     return pa.table(columns, schema=schema)
 
 
-def widest(schemas: Sequence[Any]) -> Any:
+def widest(schemas: Sequence[Any], any_case: bool = False) -> Any:
     """Return a schema that can hold the rows of all `schemas`.
 
-    Columns are matched by name. A column whose types are incompatible becomes text.
+    Columns are matched by name, and with `any_case` as in `respelled`. A column whose types are
+    incompatible becomes text.
     """
     import pyarrow as pa
 
     kinds: dict[str, Any] = {}
     for schema in schemas:
-        for each in schema:
-            kinds[each.name] = wider(kinds.get(each.name, pa.null()), each.type)
+        names = respelled([each.name for each in schema], kinds if any_case else ())
+        for name, each in zip(names, schema, strict=True):
+            kinds[name] = wider(kinds.get(name, pa.null()), each.type, any_case)
     return pa.schema(kinds)
 
 
@@ -55,17 +57,17 @@ def respelled(names: Sequence[str], known: Collection[str]) -> list[str]:
     return [name if name in known else spelled.pop(folded(name), name) for name in names]
 
 
-def wider(one: Any, other: Any) -> Any:
+def wider(one: Any, other: Any, any_case: bool = False) -> Any:
     """Return a type that can hold the values of both types. That is text if no other can."""
     import pyarrow as pa
 
     if pa.types.is_null(one):
         one = other
     if pa.types.is_struct(one) and pa.types.is_struct(other):
-        members = [member for member in widest([one, other]) if member.name != NO_MEMBER]
+        members = [member for member in widest([one, other], any_case) if member.name != NO_MEMBER]
         return pa.struct(members or {NO_MEMBER: pa.null()})
     if pa.types.is_list(one) and pa.types.is_list(other):
-        return pa.list_(wider(one.value_type, other.value_type))
+        return pa.list_(wider(one.value_type, other.value_type, any_case))
     if one == other:
         return one
     for moment in (pa.timestamp("us"), pa.timestamp("ns")):

@@ -103,10 +103,13 @@ class _Reader:
             now = {name: known.reading(self._rules(name)) for name, known in self.evidence.items()}
             self.readings = now if self.readings is None else self.readings
             self.is_whole = self.is_whole and now == self.readings
+            self.is_whole = self.is_whole and not any(
+                _needs_reader(field, now[name].kind) for name, field, _ in fields
+            )
         assert self.readings is not None
         self.is_whole = self.is_whole and self.readings.keys() >= {*names}
-        if not self.is_whole:
-            return None
+        if not self.is_whole or not names:
+            return block
         return pa.table(
             {
                 name: columns.typed(
@@ -117,3 +120,15 @@ class _Reader:
                 for name, field, values in fields
             }
         )
+
+
+def _needs_reader(field: Any, kind: Any) -> bool:
+    """Return whether a cast can't be trusted to give the values of `field` the type `kind`.
+
+    A cast would respell a number or a time that becomes text, and drop a member of another case.
+    """
+    import pyarrow as pa
+
+    if columns.is_guessed(field) or field.type in (kind, pa.null()):
+        return False
+    return bool(kind == pa.string() or columns.is_any_case(field))

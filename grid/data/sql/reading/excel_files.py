@@ -1,0 +1,233 @@
+"""Reads one sheet of a workbook: `.xlsx`, `.xlsm`, `.xlsb`, `.xls` or `.ods`.
+
+The library calamine parses the cells. The title and the header are found as in a CSV file, and
+empty rows and columns are left out. A column whose cells all have one type keeps that type. Any
+other column is passed on as text, and `columns.py` decides its type, so that a number which was
+typed as text counts as a number.
+"""
+
+from __future__ import annotations
+
+import datetime
+import io
+import re
+import zipfile
+from collections.abc import Iterator, Mapping
+from typing import Any
+from xml.etree import ElementTree
+
+from grid.data.sql.readers import Chunk, Note
+from grid.data.sql.reading import columns, csv_files, csv_layout
+from grid.data.sql.reading.csv_text import shown
+from grid.data.sql.reading.options import RANGE, literal
+from grid.data.sql.reading.schemas import folded
+
+TITLE_ROWS_MAX = 10
+"""The number of rows within which an empty row may set a title off from the table."""
+_NO_VALUE = re.compile(
+    rb'<(?:\w+:)?c r="([A-Z]+\d+)"(?:[^>]* t="e"[^>]*>(?:<(?:\w+:)?f\b[^>]*>(?:[^<]*</[^>]*>)?)?'
+    rb'<(?:\w+:)?v>([^<]*)|(?![^>]* t="str")[^>]*><f\b[^>]*>(?:[^<]*</f>)?(?:<v ?/>|<v></v>)?</c>)'
+)
+"""Matches an error such as #DIV/0!, or a formula without a stored result, in a sheet's XML."""
+
+
+def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
+    """Yield notes about the workbook `data`, and then one table with the rows of a sheet."""
+    import pyarrow as pa
+
+    options, content = chunk.options or {}, data.read()
+    sheet, cells, other = _sheet(content, options.get("sheet"))
+    top, left, bottom, right = _bounds(options.get("range", "A1"))
+    top += options.get("skip", 0)
+    rows = [row[left:right] for row in cells[top:bottom]]
+    said = _valueless(content, sheet, range(top, top + len(rows)), range(left, right or 1 << 20))
+    if other:
+        said["sheet"] = (
+            f"has several sheets, and only {literal(sheet)} was read. To choose one, write "
+            f"read_xlsx(…, sheet = {literal(other)})"
+        )
+    used = [at for at, column in enumerate(zip(*rows, strict=True)) if any(map(_is_set, column))]
+    rows = [[row[at] if _is_set(row[at]) else None for at in used] for row in rows]
+    start, names, has_header = _layout(rows, options, top, said)
+    header, body = rows[start : start + has_header], rows[start + has_header :]
+    body = [row for row in body if row.count(None) < len(row)]
+    if header and len(used) > 1 and header[0] in body:
+        said["repeated"] = csv_files.WARNINGS["repeated"]
+        body = [row for row in body if row != header[0]]
+    last = [_text(cell) for row in body[-1:] for cell in row if cell is not None]
+    if len(last) > 1 and csv_files.TOTAL.fullmatch(last[0].strip()):
+        said["total"] = csv_files.WARNINGS["total"].format(shown(", ".join(last)))
+    skip = options.get("skip", 0) + start
+    said["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
+    for kind, text in said.items():
+        yield Note(kind, chunk.file.name, text)
+    texts = {folded(each.name) for each in schema or () if each.type == pa.string()}
+    texts |= {*map(folded, names if options.get("all_varchar") else options.get("types", ()))}
+    found = [
+        _column(name, [row[at] for row in body], folded(name) in texts)
+        for at, name in enumerate(names)
+    ]
+    if found:
+        yield pa.table([values for _, values in found], pa.schema(field for field, _ in found))
+
+
+def _sheet(content: bytes, wanted: str | None) -> tuple[str, list[list[Any]], str]:
+    """Return the name and the cells of the sheet `wanted`, or else of the first visible one that
+    isn't empty. The third result is the name of another such sheet, or "".
+    """
+    try:
+        import python_calamine as calamine
+    except ImportError:
+        raise ValueError("a workbook needs a package. Try: pip install python-calamine") from None
+    try:
+        book = calamine.CalamineWorkbook.from_filelike(io.BytesIO(content))
+        sheets = [s for s in book.sheets_metadata if s.typ == calamine.SheetTypeEnum.WorkSheet]
+        names = [each.name for each in sheets]
+        if wanted is None:
+            shows = [s.name for s in sheets if s.visible == calamine.SheetVisibleEnum.Visible]
+            filled = (each for each in map(book.get_sheet_by_name, shows) if each.height)
+        else:
+            matching = [name for name in names if name.strip().lower() == wanted.strip().lower()]
+            if not matching:
+                raise ValueError(f"it has no sheet {literal(wanted)}, only {literal(names)[1:-1]}")
+            filled = (book.get_sheet_by_name(name) for name in matching[:1])
+        first, second = next(filled, None), next(filled, None)
+    except calamine.CalamineError as error:
+        # Excel stores an encrypted workbook as a stream of this name.
+        is_encrypted = "EncryptedPackage".encode("utf-16-le") in content
+        if is_encrypted or isinstance(error, calamine.PasswordError):
+            raise ValueError("it is protected by a password. Save a copy without one") from None
+        raise ValueError(
+            f"it is damaged, or not a workbook ({error}). Save it again from a spreadsheet"
+        ) from None
+    if first is None or not first.height:
+        return "", [], ""
+    return first.name, first.to_python(skip_empty_area=False), second.name if second else ""
+
+
+def _bounds(cells: str) -> tuple[int, int, int | None, int | None]:
+    """Return the top, left, bottom and right of a range such as `B2:D`, for use in slices."""
+
+    def number(letters: str) -> int:
+        return sum((ord(each) - 64) * 26**at for at, each in enumerate(letters[::-1]))
+
+    found = RANGE.fullmatch(cells.upper().replace("$", ""))
+    assert found, cells
+    left, top, right, bottom = found.groups("")
+    return (
+        int(top or 1) - 1,
+        number(left or "A") - 1,
+        int(bottom or 0) or None,
+        number(right) or None,
+    )
+
+
+def _valueless(content: bytes, sheet: str, rows: range, places: range) -> dict[str, str]:
+    """Return warnings about the cells with errors or uncomputed formulas, by their kind.
+
+    calamine reports such cells as empty, so we look for them in the XML of `.xlsx` and `.xlsm`.
+    """
+    try:
+        with zipfile.ZipFile(io.BytesIO(content)) as book:
+            entries = ElementTree.fromstring(book.read("xl/workbook.xml")).iterfind(".//{*}sheet")
+            (entry,) = (each for each in entries if each.get("name") == sheet)
+            (key,) = (value for name, value in entry.items() if name.endswith("}id"))
+            links = ElementTree.fromstring(book.read("xl/_rels/workbook.xml.rels"))
+            (path,) = (each.attrib["Target"] for each in links if each.get("Id") == key)
+            xml = book.read(path[1:] if path.startswith("/") else f"xl/{path}")
+    except (zipfile.BadZipFile, KeyError, ValueError, ElementTree.ParseError):
+        return {}
+    said: dict[str, str] = {}
+    for found in _NO_VALUE.finditer(xml) if b' t="e"' in xml or b"</f>" in xml else ():
+        row, place, _, _ = _bounds(cell := found[1].decode())
+        if row in rows and place in places and found[2]:
+            text = f"has errors, which were read as null, such as {shown(found[2])} in cell {cell}"
+            said.setdefault("error", text)
+        elif row in rows and place in places:
+            said.setdefault(
+                "formula",
+                f"has formulas that were never computed, such as in cell {cell}. They were read as "
+                "null. Open the workbook in a spreadsheet and save it",
+            )
+    return said
+
+
+def _layout(
+    rows: list[list[Any]], options: Mapping[str, Any], top: int, said: dict[str, str]
+) -> tuple[int, list[str], bool]:
+    """Return the index of the table's first row, the column names, and whether that row has them.
+
+    `top` is the number of the sheet's rows above `rows`. Doubts are added to `said`.
+    """
+    start = next((at for at, row in enumerate(rows) if row.count(None) < len(row)), None)
+    if start is None:
+        return 0, [], False
+    sample = [
+        ["" if cell is None else _text(cell).strip() for cell in row]
+        for row in rows[start : start + csv_layout.SAMPLE_ROWS]
+    ]
+    if "skip" not in options and "range" not in options:
+        title = _title_above_gap(sample) or csv_layout.title_rows(
+            sample, options.get("header", True)
+        )
+        if title:
+            said["skip"] = (
+                f"begins with a title, which was left out: '{shown(max(sample[0], key=len))}'. To "
+                f"say where the table begins, write read_xlsx(…, skip = {top + start + title})"
+            )
+        start, sample = start + title, sample[title:]
+    first, *body = sample
+    has_header = options.get("header")
+    if has_header is None:
+        has_header, is_sure = csv_layout.is_header(first, body, ())
+        if not is_sure:
+            said["header"] = (
+                f"begins with '{shown(', '.join(first))}', which was read as "
+                f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
+                "read_xlsx(…, header = true) or header = false"
+            )
+    names = [" ".join(name.split()) * has_header for name in first]
+    return start, csv_layout.unique(names), bool(has_header)
+
+
+def _title_above_gap(rows: list[list[str]]) -> int:
+    """Return the number of rows above a header that follows an empty row and is wider than they."""
+    filled = [sum(map(bool, row)) for row in rows[:TITLE_ROWS_MAX]]
+    widest = filled.index(max(filled))
+    is_set_off = widest > 0 and not filled[widest - 1]
+    return (
+        widest
+        if is_set_off and csv_layout.is_header(rows[widest], rows[widest + 1 :], ())[0]
+        else 0
+    )
+
+
+def _is_set(cell: Any) -> bool:
+    return not isinstance(cell, str) or bool(cell.strip())
+
+
+def _column(name: str, cells: list[Any], as_text: bool) -> tuple[Any, Any]:
+    """Return the field and the values of one column."""
+    import pyarrow as pa
+
+    cells = [int(cell) if _is_whole(cell) else cell for cell in cells]
+    classes = {*map(type, cells)} - {type(None)}
+    if as_text or str in classes or (len(classes) > 1 and classes != {int, float}):
+        texts = pa.array([None if cell is None else _text(cell) for cell in cells], pa.string())
+        return columns.guessed(name, has_floats=float in classes), texts
+    values = pa.array(cells)
+    return pa.field(name, values.type), values
+
+
+def _is_whole(cell: Any) -> bool:
+    """Return whether `cell` is an integer. A workbook stores those as floats, like all numbers."""
+    return isinstance(cell, float) and cell.is_integer() and abs(cell) <= 1 << 53
+
+
+def _text(cell: Any) -> str:
+    if isinstance(cell, bool):
+        return str(cell).lower()
+    if isinstance(cell, datetime.timedelta):
+        minutes, seconds = divmod(abs(cell).total_seconds(), 60)
+        return f"{'-' * (cell.days < 0)}{minutes // 60:.0f}:{minutes % 60:02.0f}:{seconds:02g}"
+    return str(int(cell) if _is_whole(cell) else cell)

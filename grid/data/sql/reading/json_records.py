@@ -1,0 +1,210 @@
+"""Parses JSON text into Python objects, one for each row, and turns these into Arrow arrays.
+
+`json_files.py` takes this slow path for text that Arrow's parser rejects or would change. No digit
+is lost in parsing: integers are Python's, and other numbers are `Decimal`s until their type is
+known. Values that share no type become text, in which an object or an array is written as JSON.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from decimal import Decimal
+from typing import Any
+
+from grid.data.sql.reading.csv_text import shown
+from grid.data.sql.reading.schemas import NO_MEMBER, folded
+
+DECIMAL_DIGITS = 38
+"""The digits of the widest type of integers. Longer integers become text."""
+TOKEN_CHARS_MAX = 12
+"""An error this close to the end of a piece may be due to a token that continues in the next."""
+Tell = Callable[[str, str], object]
+"""A function that is told the kind of each doubtful reading, and the text that it concerns."""
+_GAP = re.compile(r"[\s,\ufeff\x00\x1a]*")
+"""Matches what may stand between rows, including the byte order marks of concatenated files."""
+_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+class Scanner:
+    """Finds the rows in a file's text, which it is given piece by piece.
+
+    A row is an object at the top level, or in an array at the top level. It may span pieces. With
+    `ignore_errors`, the rest of a line is left out if it doesn't begin with a valid row.
+    """
+
+    def __init__(self, tell: Tell, ignore_errors: bool) -> None:
+        self.line = 1
+        """The number of the line in which the text that has not been parsed begins."""
+        self.form = "newline_delimited"
+        """The shape of the text so far, as the option `format` calls it."""
+        self._held: list[str] = []
+        self._in_array, self._tell, self._ignore_errors = False, tell, ignore_errors
+        self._decode = json.JSONDecoder(
+            object_pairs_hook=self._object, parse_float=Decimal, parse_constant=Decimal
+        ).raw_decode
+
+    @property
+    def is_between_rows(self) -> bool:
+        """True unless an object or an array is still open."""
+        return not self._held and not self._in_array
+
+    def rows(self, piece: str, is_last: bool = False) -> Iterator[dict[str, Any]]:
+        """Yield the rows that are complete. Invalid JSON raises ValueError, with its line."""
+        self._held.append(piece.replace("\r\n", "\n").replace("\r", "\n"))
+        # An incomplete row is parsed again from its start. Waiting until its text has doubled keeps
+        # the time linear.
+        if (
+            len(self._held) > 1
+            and not is_last
+            and sum(map(len, self._held)) < 2 * len(self._held[0])
+        ):
+            return
+        text, at = "".join(self._held), 0
+        while (at := _GAP.match(text, at).end()) < len(text):  # type: ignore[union-attr]
+            if text[at] == "[]"[self._in_array]:
+                self._in_array, self.form, at = not self._in_array, "array", at + 1
+                continue
+            try:
+                row, end = self._decode(text, at)
+            except json.JSONDecodeError as error:
+                is_cut = error.msg.startswith("Unterminated")
+                if not is_last and (is_cut or error.pos > len(text) - TOKEN_CHARS_MAX):
+                    break
+                where, fault = error.pos, f"is not valid JSON ({error.msg.removesuffix(' at')})"
+                if is_cut or (is_last and not text[where:].strip()):
+                    where, fault = at, "begins a row that is cut off by the end of the file"
+            except (RecursionError, ValueError, ArithmeticError):
+                where, fault = at, "is nested too deeply, or has a number that is too long"
+            else:
+                if isinstance(row, dict | None):
+                    if self.form == "newline_delimited" and text.find("\n", at, end) >= 0:
+                        self.form = "unstructured"
+                    yield row or {}
+                    at = end
+                    continue
+                where, fault = at, 'has a row that is not an object such as {"a": 1}'
+            if not self._ignore_errors or self._in_array:
+                raise self._error(text, at, where, fault)
+            at = text.find("\n", at) + 1 or len(text)
+        if is_last and self._in_array:
+            raise ValueError("its array is never closed, so the file may have been cut off")
+        self.line += text.count("\n", 0, at)
+        self._held = [text[at:]] * (at < len(text))
+
+    def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found = dict(pairs)
+        if len(found) < len(pairs):
+            self._tell("duplicate", Counter(key for key, _ in pairs).most_common(1)[0][0])
+        return found
+
+    def _error(self, text: str, row: int, at: int, fault: str) -> ValueError:
+        first, line = (self.line + text.count("\n", 0, end) for end in (row, at))
+        start = max(text.rfind("\n", 0, at) + 1, at - 40)
+        excerpt = shown(text[start : at + 80].partition("\n")[0])
+        within = f", in the row that begins in line {first}," * (first != line)
+        remedy = ", or write read_json(…, ignore_errors = true) to leave out such lines"
+        return ValueError(
+            f"line {line}{within} {fault}: {excerpt}. Correct it{remedy * (not self._in_array)}"
+        )
+
+
+def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list[Any]]:
+    """Return the values of each key in `objects`, which are dicts or None.
+
+    Keys that differ only in case are one key, unless an object has several of them. `names` fixes
+    the keys of the result, if they are known.
+    """
+    present = [each for each in objects if each]
+    keys = dict.fromkeys(itertools.chain.from_iterable(present))
+    spellings: dict[str, list[str]] = {}
+    for key in keys:
+        spellings.setdefault(folded(_encodable(key)), []).append(key)
+    groups: dict[str, list[str]] = {name: [] for name in names}
+    known = {folded(name): name for name in reversed(names)}
+    for fold, alike in spellings.items():
+        are_apart = len(alike) > 1 and any(len(each.keys() & alike) > 1 for each in present)
+        for key in alike:
+            name = key if key in groups or are_apart else known.get(fold, alike[0])
+            if name in groups or not names:
+                groups.setdefault(_encodable(name), []).append(key)
+    columns = {}
+    for name, (key, *others) in ((name, group or [name]) for name, group in groups.items()):
+        values = [each.get(key) if each else None for each in objects]
+        for other in others:
+            values = [
+                each.get(other, value) if each else None
+                for each, value in zip(objects, values, strict=True)
+            ]
+        columns[name] = values
+    return columns
+
+
+def array(values: list[Any], kind: Any, tell: Tell) -> Any:
+    """Return `values` as an Arrow array of the type `kind`, or by default of the narrowest type."""
+    import pyarrow as pa
+
+    classes = {*map(type, values)} - {type(None)}
+    if kind is not None and not classes:
+        return pa.nulls(len(values), kind)
+    if kind != pa.string() and classes in ({dict}, {list}):
+        absent = pa.array([each is None for each in values])
+        if classes == {list}:
+            ends = itertools.accumulate((len(each or ()) for each in values), initial=0)
+            items = [item for each in values if each for item in each]
+            inner = array(items, None if kind is None else kind.value_type, tell)
+            return pa.ListArray.from_arrays(pa.array(ends, pa.int32()), inner, mask=absent)
+        kinds = {} if kind is None else {each.name: each.type for each in kind}
+        found = members(values, [*kinds]) or {NO_MEMBER: [None] * len(values)}
+        arrays = [array(each, kinds.get(name), tell) for name, each in found.items()]
+        return pa.StructArray.from_arrays(arrays, [*found], mask=absent)
+    kind = _scalar_type(values, classes) if kind is None else kind
+    if kind == pa.float64():
+        for each in values if int in classes else ():
+            if type(each) is int and abs(each) > 1 << 53 and float(Decimal(each)) != each:
+                tell("rounded", str(each))
+        return pa.array([each if each is None else float(Decimal(each)) for each in values], kind)
+    if kind != pa.string():
+        return pa.array(values, kind)
+    texts = values if classes == {str} else [*map(_text, values)]
+    with contextlib.suppress(UnicodeEncodeError):
+        return pa.array(texts, kind)
+    return pa.array([text and _encodable(text) for text in texts], kind)
+
+
+def _scalar_type(values: list[Any], classes: set[type]) -> Any:
+    import pyarrow as pa
+
+    if not classes or classes == {bool}:
+        return pa.bool_() if classes else pa.null()
+    if not classes <= {int, Decimal}:
+        return pa.string()
+    integers = [each for each in values if type(each) is int]
+    largest = max(max(integers, default=0), -1 - min(integers, default=0))
+    if largest >= 10**DECIMAL_DIGITS - 1:
+        return pa.string()
+    if Decimal in classes:
+        return pa.float64()
+    return pa.int64() if largest < 1 << 63 else pa.decimal128(DECIMAL_DIGITS, 0)
+
+
+def _text(value: Any) -> str | None:
+    return value if isinstance(value, str | None) else _json(value)
+
+
+def _json(value: Any) -> str:
+    """Return `value` as compact JSON. The standard encoder can't write a `Decimal` as a number."""
+    if isinstance(value, dict):
+        return "{" + ",".join([f"{_json(key)}:{_json(each)}" for key, each in value.items()]) + "}"
+    if isinstance(value, list):
+        return f"[{','.join([*map(_json, value)])}]"
+    return str(value) if type(value) in (int, Decimal) else json.dumps(value, ensure_ascii=False)
+
+
+def _encodable(text: str) -> str:
+    """Replace halves of surrogate pairs, which remain where JavaScript has cut text in an emoji."""
+    return _SURROGATE.sub("\ufffd", text)
