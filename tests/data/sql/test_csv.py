@@ -116,6 +116,10 @@ def test_files_differ_in_their_dialects_and_headers(
     assert found == [(1, None), (2, 9.5), (3, 10.5)]
 
 
+def test_files_of_text_whose_first_rows_all_differ_get_a_warning() -> None:
+    assert "header = false" in read("Al,Oslo\nBo,Rome\n", "Cy,Bern\nDi,Riga\n")[1]
+
+
 def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
     assert read("a,b\n13/01/2024,01/02/2024\n") == ([(date(2024, 1, 13), date(2024, 2, 1))], "")
 
@@ -131,6 +135,8 @@ def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
         ('a\tb\n1\t"x\n2\ty\n', [(1, '"x'), (2, "y")], "stray quote"),
         ('a,b,c\n1,",5\n2,",6\n', [(1, ",5\n2,", 6)], "quote = ''"),
         ("land,2023,2024\nx,1,2\n", [("x", 1, 2)], "read as the header"),
+        ("name,type\nname,text\n", [("name", "text")], "read as the header"),
+        ("x,y\nx,z\nw,y\n", [("x", "y"), ("x", "z"), ("w", "y")], "read as data"),
         ("a,,\n1,2,3\n4,5,6\n", [(1, 2, 3), (4, 5, 6)], ""),
         ("tags\na|b\nc|d\n", [("a|b",), ("c|d",)], ""),
         ("k,n\nx,1\nTotal,1\n", [("x", 1), ("Total", 1)], "totals"),

@@ -239,9 +239,9 @@ def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, 
         if is_name and _holds_values(cells):
             return True, True
     if not values:
-        # A name doesn't recur in its own column.
-        recurs = len(first) > 1 and any(cell in cells for cell, cells in pairs)
-        return (False, False) if recurs else (True, True)
+        # All is text. A name rarely recurs in its own column, or differs from file to file.
+        recurring = sum(cell in cells for cell, cells in pairs)
+        return recurring <= len(pairs) / 2, not recurring and not known
     # Pivot tables name their columns after years, dates or consecutive numbers.
     if len(values) > 1 and all(re.fullmatch(r"(19|20)\d\d", each) for each in values):
         steps = {int(later) - int(earlier) for earlier, later in itertools.pairwise(values)}

@@ -16,6 +16,11 @@ from grid.data.sql.reading import blocks, columns, schemas
 from grid.data.sql.reading.columns import Evidence, Reading
 from grid.data.sql.reading.options import OF_871222D
 
+DICTIONARY_BYTES_MAX = 128 << 10
+"""The size at which Parquet's writer gives up a column's dictionary. With its default of 1 MiB, it
+spends half of its time on dictionaries for columns whose values don't repeat.
+"""
+
 
 class Share(NamedTuple):
     """The outcome of reading one share."""
@@ -51,7 +56,9 @@ def read_share(
         )
         try:
             formats.write_parquet(
-                pa.RecordBatchReader.from_batches(schema, batches), folder / "rows.parquet"
+                pa.RecordBatchReader.from_batches(schema, batches),
+                folder / "rows.parquet",
+                dictionary_pagesize_limit=DICTIONARY_BYTES_MAX,
             )
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
             raise SqlError(f"can't read {reader.file}: {error}") from None
