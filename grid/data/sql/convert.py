@@ -80,7 +80,7 @@ def to_table(
         for at, file in enumerate(files)
     ]
     if kind in CSV and (len(whole) > 1 or isinstance((options or {}).get("types"), list)):
-        whole = _with_known_names(whole)
+        whole = _with_model(whole)
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
     if sum(map(_cost, whole)) > TASK_BYTES:
@@ -92,10 +92,11 @@ def to_table(
         return _converted(name, whole)
 
 
-def _with_known_names(chunks: list[Chunk]) -> list[Chunk]:
-    """Tell all CSV files the first one's column names, and apply a list of types to those."""
+def _with_model(chunks: list[Chunk]) -> list[Chunk]:
+    """Tell all CSV files the first one's layout, and apply a list of types to its columns."""
     with blocks.explaining(chunks[0]):
-        names = csv_files.layout_of(chunks[0])[0].names
+        model, _ = csv_files.layout_of(chunks[0])
+    names = model.names
     options = dict(chunks[0].options or {})
     if isinstance(types := options.get("types"), list):
         if len(types) > len(names):
@@ -104,7 +105,7 @@ def _with_known_names(chunks: list[Chunk]) -> list[Chunk]:
             )
         options["types"] = dict(zip(names, types, strict=False))
     first, *others = (chunk._replace(options=options) for chunk in chunks)
-    return [first, *(chunk._replace(known=names) for chunk in others)]
+    return [first, *(chunk._replace(model=model) for chunk in others)]
 
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:

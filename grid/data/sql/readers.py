@@ -46,8 +46,8 @@ class Chunk(NamedTuple):
     """
     layout: Any = None
     """The `Layout` of the whole CSV file, if this chunk is only a part of it."""
-    known: tuple[str, ...] = ()
-    """The column names of the table's first CSV file. They serve files that have no header."""
+    model: Any = None
+    """The `Layout` of the table's first CSV file, whose names serve files that have no header."""
 
 
 class Note(NamedTuple):

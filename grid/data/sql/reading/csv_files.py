@@ -45,7 +45,7 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
         lines = csv_text.lines(
             data, options.get("encoding", ""), lambda kind, text: None, csv_layout.SAMPLE_BYTES
         )
-        layout, _ = csv_layout.guess(lines, chunk.kind, options, chunk.known)
+        layout, _ = csv_layout.guess(lines, chunk.kind, options, chunk.model)
     encoding = options.get("encoding") or csv_text.encoding_of(head) or "utf-8"
     has_lines = head.count(b"\n") > layout.skip + layout.header.count(b"\n")
     return layout, has_lines and b"\0" not in "\n".encode(encoding)
@@ -61,7 +61,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     encoding = options.get("encoding") or csv_text.encoding_of(data.peek(200))
     lines, layout = csv_text.lines(data, options.get("encoding", ""), tell), chunk.layout
     if not chunk.start:
-        layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.known)
+        layout, lines = csv_layout.guess(lines, chunk.kind, options, chunk.model)
         lines = csv_layout.without_lines(lines, len(layout.header.splitlines()))
     elif layout is None:
         header = chunk.first_line.decode("utf-8-sig").encode()

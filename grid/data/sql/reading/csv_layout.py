@@ -43,11 +43,11 @@ class Layout(NamedTuple):
 
 
 def guess(
-    blocks: Iterator[bytes], kind: str, options: Mapping[str, Any], known: Sequence[str] = ()
+    blocks: Iterator[bytes], kind: str, options: Mapping[str, Any], model: Layout | None = None
 ) -> tuple[Layout, Iterator[bytes]]:
     """Return the layout of the file whose lines are in `blocks`, and the blocks from its header on.
 
-    `known` has the column names of the table's first file. An empty file's layout has no names.
+    `model` is the layout of the table's first file. An empty file's layout has no names.
     """
     skip, verbatim = options.get("skip", 0), options.get("verbatim", False)
     blocks = without_lines(blocks, skip)
@@ -57,7 +57,9 @@ def guess(
         if (block := next(blocks, None)) is None:
             break
         head += block
-    lines = head[: SAMPLE_BYTES * 16].splitlines(keepends=True)[: SAMPLE_ROWS * 4]
+    if model and not skip and _is_like(head, model):
+        return model, itertools.chain([head], blocks)
+    lines = head[: SAMPLE_BYTES * 16].splitlines(keepends=True)[: SAMPLE_ROWS * 2]
     sample = b"".join(lines[:-1] if len(head) > SAMPLE_BYTES * 16 else lines) or head
     # Files that are exported for Excel may declare their delimiter.
     declared = re.match(rb"(?:sep=([\t -~])(?:\r\n?|\n))?[\r\n]*", sample)
@@ -82,7 +84,7 @@ def guess(
         return Layout(syntax, (), 0, b"", 0, False, {}), blocks
     first, *body = rows[title:]
     text, given = texts[title].rstrip(b"\r\n"), options.get("names", ())
-    has_header = options.get("header")
+    has_header, known = options.get("header"), model.names if model else ()
     if has_header is None:
         has_header, is_sure = is_header(first, body, given or known)
         if not is_sure:
@@ -121,6 +123,20 @@ def unique(own: Sequence[str]) -> list[str]:
             name += f"_{at}"
         names[name] = None
     return [*names]
+
+
+def _is_like(head: bytes, model: Layout) -> bool:
+    """Return whether a file that begins with `head` evidently has the layout `model`.
+
+    Guessing takes longer than parsing a small file, and most files of a table begin alike.
+    """
+    second = head[len(model.header) : SAMPLE_BYTES].lstrip(b"\r\n").partition(b"\n")[0]
+    return (
+        bool(model.header and not model.skip and not model.syntax.escape and not model.unnamed)
+        and head.startswith((model.header + b"\n", model.header + b"\r"))
+        and len(model.syntax.fields(second)) == len(model.names)
+        and b'\\"' not in head[:SAMPLE_BYTES]
+    )
 
 
 def without_lines(blocks: Iterator[bytes], count: int) -> Iterator[bytes]:

@@ -9,6 +9,7 @@ Only a block that fails this check is repaired, field by field, in Python.
 from __future__ import annotations
 
 import codecs
+import functools
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -20,6 +21,7 @@ ROW_BYTES_MAX = 16 << 20
 """The longest row, in UTF-8 and with its line end. A row is held in memory several times over, and
 a quote that is never closed would otherwise make the rest of a file one row.
 """
+PATTERNS_CACHED_MAX = 256
 SHOWN_CHARS = 60
 """The length to which a cell or a row is shortened in a message."""
 Tell = Callable[[str, bytes], None]
@@ -35,6 +37,7 @@ class Syntax(NamedTuple):
     quote: str = '"'
     escape: str = ""
 
+    @functools.lru_cache(PATTERNS_CACHED_MAX)  # noqa: B019
     def pattern(self, template: str) -> bytes:
         """Return a regular expression for Python or Arrow, with D, Q and E in `template` replaced
         by the delimiter, the quote and the escape character.
