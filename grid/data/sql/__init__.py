@@ -15,7 +15,7 @@ first:
    `workbook.py`).
 
 `engine/` sets DataFusion up inside a task, `language/` translates the query into its dialect,
-`text.py` finds the query's tables, `errors.py` rewords DataFusion's errors, `progress.py` shows a
+`text.py` finds the query's tables, `errors.py` points at its mistakes, `progress.py` shows a
 progress bar, and `command.py` is the script behind the command `grid sql`.
 
 Only tasks import DataFusion. The command line imports several of these modules, and must work

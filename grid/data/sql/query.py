@@ -19,6 +19,7 @@ import functools
 import importlib.metadata
 import itertools
 import os
+import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -45,7 +46,7 @@ from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
 from grid.data.sql.table import Table
-from grid.data.sql.text import is_parsed, tokens
+from grid.data.sql.text import first_word, is_parsed, tokens
 
 THREADS_BYTES_MAX = 1 << 30
 """If the script uses only this machine, a query with at most this much Parquet input runs in one
@@ -85,25 +86,49 @@ def sql(text: str, /, **tables: Any) -> Result:
     """
     found = _tables(text, tables)
     with advising(text, found):
-        return _run_within_memory(text, found)
+        result = _run_within_memory(text, found)
+    if not is_parsed(text) and first_word(text) != "show":
+        print(
+            "grid: warning: the query has unusual syntax, so DataFusion ran it as it is, without "
+            "our checks for integer overflow and with case-sensitive names",
+            file=sys.stderr,
+        )
+    return result
 
 
 def _run_within_memory(text: str, found: dict[str, Table]) -> Result:
-    for frugal in (False, True):
-        try:
-            return refit.retried(functools.partial(_run, text, found, frugal), found)
-        # DataFusion is written in Rust, which aborts the process when an allocation fails. A dead
-        # worker may therefore also have run out of memory.
-        except (MemoryError, grid.WorkerDied) as error:
-            cause = error
-    what = (
-        "ran out of memory"
-        if isinstance(cause, MemoryError)
-        else "died, probably for lack of memory"
-    )
-    raise SqlError(
-        f"a task of the query {what}, even with smaller partitions. Allow more with --memory"
-    ) from cause
+    """Run the query, and once more in frugal mode if it may have run out of memory."""
+    try:
+        with _unless_out_of_memory():
+            return refit.retried(functools.partial(_run, text, found, False), found)
+        return refit.retried(functools.partial(_run, text, found, True), found)
+    except MemoryError as error:
+        raise SqlError(
+            "a task of the query ran out of memory, even with smaller partitions. "
+            "Allow more with --memory"
+        ) from error
+    except grid.WorkerDied as error:
+        raise SqlError(
+            f"the query engine crashed or was killed: {error}. What it printed before may tell "
+            "why. Otherwise, try to split the query into simpler ones"
+        ) from error
+
+
+@contextlib.contextmanager
+def _unless_out_of_memory() -> Iterator[None]:
+    """Suppress an error that may mean that a task has run out of memory.
+
+    DataFusion is written in Rust, which aborts the process when an allocation fails, and the
+    operating system kills a process when the machine's memory is exhausted. Any other death is a
+    crash, which would only happen again.
+    """
+    try:
+        yield
+    except MemoryError:
+        pass
+    except grid.WorkerDied as error:
+        if not any(f"(signal {each:d})" in str(error) for each in (signal.SIGABRT, signal.SIGKILL)):
+            raise
 
 
 def explain(text: str, /, **tables: Any) -> str:
@@ -194,7 +219,7 @@ def _plan(
 def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
     try:
         if not frugal and _suits_threads(tables):
-            with contextlib.suppress(MemoryError, grid.WorkerDied):
+            with _unless_out_of_memory():
                 return _run_whole(text, tables, frugal, grid.slots())
         plan = _plan(text, tables, frugal)
         if plan.stages:

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from grid.api.errors import GridError
-from grid.data.sql import errors, plan, shuffle
-from grid.data.sql.engine import catalog, local, resources, session
+from grid.data.sql import plan, shuffle
+from grid.data.sql.engine import catalog, local, messages, resources, session
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result
@@ -65,10 +65,10 @@ class StageTask:
                 raise
             # DataFusion raises plain `Exception`s.
             except Exception as error:
-                if errors.is_out_of_memory(error):
+                if messages.is_out_of_memory(error):
                     raise MemoryError(str(error)) from None
-                if errors.is_in_data(error):
-                    raise errors.explained(error, self._query) from None
+                if messages.is_in_data(error):
+                    raise messages.explained(error, self._query) from None
                 raise Unsplittable(str(error)) from None
 
 

@@ -248,8 +248,8 @@ def test_formats_keep_values() -> None:
     ("query", "word", "said"),
     [
         ("SELECT 1,\n  prise FROM 'a.csv'", "prise", "Did you mean Price?"),
-        ("SELECT 1 FROM 'a.csv' GROUP price", "GROUP", "syntax error"),
-        ("SELECT summ(price) FROM 'a.csv'", "summ", "Did you mean 'sum'?"),
+        ("SELECT 1 FROM 'a.csv' GROUP price", "price", "syntax error"),
+        ("SELECT summ(price) FROM 'a.csv'", "summ", "Did you mean sum?"),
         ("SELECT item, sum(price) FROM 'a.csv'", "item", "GROUP BY"),
         ("SELECT 1 FROM sales", "sales", "--table sales=PATH"),
         ("SELECT 1 FROM a.csv", "a", "FROM 'a.csv'"),
@@ -260,7 +260,9 @@ def test_formats_keep_values() -> None:
         ("SELECT 1 / (price - 1) FROM 'a.csv'", "", "Divide by zero"),
         ("SELECT * FROM 'ragged.csv'", "", "can't read ragged.csv"),
         ("SELECT * FROM 'bad.parquet'", "", "is not a Parquet file"),
-        ("COPY (SELECT 1) TO 'x.csv'", "", "not supported"),
+        ("COPY (SELECT 1) TO 'x.csv'", "", "-o FILE"),
+        ("CREATE TABLE x AS SELECT 1", "", "-o FILE"),
+        ("FROM 'a.csv' WHERE price = 1 1 AND true", "1", "syntax error"),
     ],
 )
 def test_error_points_at_the_word(query: str, word: str, said: str) -> None:

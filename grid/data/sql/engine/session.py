@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from grid.api.errors import GridError
-from grid.data.sql import errors, text
+from grid.data.sql import text
+from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import PARSER_SETTINGS
@@ -105,9 +106,13 @@ def explaining(query: str) -> Iterator[None]:
         raise
     # DataFusion raises plain `Exception`s.
     except Exception as error:
-        if errors.is_out_of_memory(error):
+        if messages.is_out_of_memory(error):
             raise MemoryError(str(error)) from None
-        raise errors.explained(error, query) from None
+        raise messages.explained(error, query) from None
+    except BaseException as error:
+        if not messages.is_panic(error):
+            raise
+        raise SqlError(f"DataFusion failed because of a bug of its own: {error}") from None
 
 
 def frame_of(

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import re
 import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from sqlglot import exp
-from sqlglot.errors import SqlglotError
+from sqlglot.errors import ParseError, SqlglotError
 from sqlglot.tokenizer_core import Token, TokenType
 
 from grid.data.sql import errors
@@ -25,9 +26,17 @@ from grid.data.sql.table import Reader
 LENGTH_MAX = 2_000_000
 """The length of the longest query, in characters. A list of 100,000 ids fits into it."""
 DEPTH_MAX = 1000
-"""The depth of the deepest syntax tree. Each operator in `a + b + c` adds a level, and a nested
-query adds three. DataFusion recurses over its plans, and overflows its stack on deeper ones.
+"""The depth of the deepest syntax tree. Each operator in `a + b + c` and each UNION adds a level.
+
+DataFusion recurses over expressions and plans, and its process dies if the stack overflows. This
+limit and the next three stay below the depths at which that happens with a stack of 8 MB.
 """
+BRACKETS_MAX = 200
+"""The number of brackets that may be open at once."""
+SUBQUERIES_MAX = 100
+"""The number of queries that may be nested within each other."""
+STEPS_MAX = 500
+"""The length of the longest chain of queries in which each reads the previous one, as with WITH."""
 CHAIN_MAX = 32
 """A chain with more ANDs or ORs than this is regrouped into a balanced tree, to keep it shallow."""
 FRAMES_PER_LEVEL = 40
@@ -45,6 +54,10 @@ READERS = {
     "read_excel": "xlsx",
 }
 """The functions that read files, by their names in DuckDB, with the format that each one reads."""
+_BRACKETS = {
+    **dict.fromkeys((TokenType.L_PAREN, TokenType.L_BRACKET, TokenType.L_BRACE), 1),
+    **dict.fromkeys((TokenType.R_PAREN, TokenType.R_BRACKET, TokenType.R_BRACE), -1),
+}
 _QUERY_STARTS = frozenset({"select", "with", "from", "values", "table", "("})
 
 
@@ -76,14 +89,14 @@ def deep_recursion() -> Iterator[None]:
     try:
         yield
     except RecursionError:
-        raise _too_deep() from None
+        raise _too_deep(DEPTH_MAX, "levels of operators") from None
     finally:
         sys.setrecursionlimit(before)
 
 
-def _too_deep() -> SqlError:
+def _too_deep(limit: int, what: str) -> SqlError:
     return SqlError(
-        f"the query is nested more than {DEPTH_MAX} levels deep, which is the limit. "
+        f"the query has more than {limit} {what}, which is the limit. "
         "Split it into several queries, or put its values into a table and join that"
     )
 
@@ -92,7 +105,7 @@ def _too_deep() -> SqlError:
 def tokens(text: str) -> list[Token]:
     """Return the tokens of `text`, up to an unclosed quote. The list is cached, so don't modify it.
 
-    Raises SqlError if the text is too long.
+    Raises SqlError if the text is too long or has too many open brackets.
     """
     if len(text) > LENGTH_MAX:
         raise SqlError(
@@ -102,6 +115,9 @@ def tokens(text: str) -> list[Token]:
     tokenizer = DIALECT.tokenizer()
     with contextlib.suppress(SqlglotError):
         tokenizer.tokenize(text)
+    steps = (_BRACKETS.get(token.token_type, 0) for token in tokenizer.tokens)
+    if max(itertools.accumulate(steps), default=0) > BRACKETS_MAX:
+        raise _too_deep(BRACKETS_MAX, "nested brackets")
     return tokenizer.tokens
 
 
@@ -133,11 +149,45 @@ def parse(text: str) -> Statement | None:
     if len(found) != 1 or not isinstance(found[0], exp.Query | exp.Values | exp.Pivot):
         return None
     _balance(found[0])
-    level = found
-    for _ in range(DEPTH_MAX):
-        if not (level := [child for node in level for child in node.iter_expressions()]):
-            return Statement(prefix, found[0])
-    raise _too_deep()
+    with deep_recursion():
+        _check_depth(found[0], 1, 0, {})
+    return Statement(prefix, found[0])
+
+
+def first_mistake(text: str) -> int:
+    """Return the offset of the token at which sqlglot fails to parse `text`, or 0 if unknown."""
+    try:
+        with deep_recursion():
+            DIALECT.parser().parse(tokens(text), text)
+    except ParseError as error:
+        found = error.errors[0] if error.errors else {}
+        for token in tokens(text):
+            if (token.line, token.col) == (found.get("line"), found.get("col")):
+                return token.start
+    return 0
+
+
+def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int]) -> int:
+    """Raise SqlError if the tree below `node` exceeds a limit. Return its longest chain of queries.
+
+    `depth` and `nesting` count the nodes and the SELECTs above. `ctes` has the length of the chain
+    for each WITH table that has been visited.
+    """
+    nesting += isinstance(node, exp.Select)
+    if depth > DEPTH_MAX:
+        raise _too_deep(DEPTH_MAX, "levels of operators")
+    if nesting > SUBQUERIES_MAX:
+        raise _too_deep(SUBQUERIES_MAX, "nested subqueries")
+    steps = ctes.get(node.name.lower(), 0) if isinstance(node, exp.Table) else 0
+    for child in sorted(node.iter_expressions(), key=lambda each: not isinstance(each, exp.With)):
+        below = _check_depth(child, depth + 1, nesting, ctes)
+        steps = steps if isinstance(child, exp.With) else max(steps, below)
+    steps += isinstance(node, exp.Select)
+    if steps > STEPS_MAX:
+        raise _too_deep(STEPS_MAX, "queries that each read the previous one")
+    if isinstance(node, exp.CTE):
+        ctes[node.alias.lower()] = steps
+    return steps
 
 
 def _is_complete(text: str, words: list[Token]) -> bool:

@@ -1,0 +1,210 @@
+"""Turns DataFusion's errors into short messages in the user's terms.
+
+DataFusion raises plain `Exception`s, so errors are recognized by their text. That text speaks of
+the translated query, uses Arrow's names for types, and may contain a dump of Rust's data
+structures. `_REWORDINGS` replaces the common messages. Any other message is cut short before such a
+dump. Where possible, the result underlines the word of the user's query that is at fault.
+"""
+
+from __future__ import annotations
+
+import re
+
+from grid.data.sql import errors
+from grid.data.sql.errors import SqlError
+
+MESSAGE_CHARS_MAX = 400
+_PREFIXES = re.compile(
+    r"(?s)^.*\ncaused by\n"
+    r"|(?:DataFusion|SQL|Schema|Execution|Arrow|External|Cast|Internal|Compute|Parser"
+    r"|Invalid argument) error: |Error during planning: "
+)
+_TYPES = {
+    r"(?:Large)?Utf8(?:View)?": "TEXT",
+    r"Int64": "BIGINT",
+    r"Int32": "INTEGER",
+    r"Int16": "SMALLINT",
+    r"Int8": "TINYINT",
+    r"UInt64": "BIGINT UNSIGNED",
+    r"Float64": "DOUBLE",
+    r"Float32": "REAL",
+    r"Boolean": "BOOLEAN",
+    r"Date(?:32|64)": "DATE",
+    r"Timestamp\([^()]*\)": "TIMESTAMP",
+    r"Time(?:32|64)\(\w+\)": "TIME",
+    r"(?:Interval|Duration)\(\w+\)": "INTERVAL",
+    r"Decimal(?:128|256)": "DECIMAL",
+}
+"""Maps Arrow's names of types, as regular expressions, to the names that SQL has for them."""
+_DUMP = re.compile(r"\s*(?:\b\w+[(\[]+)*\b\w+ \{ |\b[A-Z]\w+\(\[?[A-Z]\w+\(")
+"""Matches the start of a Rust value in its debug format, such as `Some(Ident { value: …`."""
+_REWORDINGS = (
+    (
+        r"Function '(?P<word>\w+)' (?:requires|expects) .*? but received String",
+        r"\g<word> can't take text. Convert the text with try_cast(x AS DOUBLE)",
+    ),
+    (
+        r"Function '(?P<word>\w+)' expects (\d+) arguments? but received (\d+)",
+        r"\g<word> has the wrong number of arguments. It takes \2, not \3",
+    ),
+    (
+        r"No function matches the given name and argument types '(?P<word>\w+)\((.*?)\)'\. You",
+        r"\g<word> can't take arguments of the types (\2). Convert them with CAST",
+    ),
+    (
+        r"(?:coerce arithmetic expression|result type for [\w ]*operation"
+        r"|common argument type for [\w ]*operation) (.*?)(?: to valid types|: |$)",
+        r"the types in \1 don't fit together. Convert one side with CAST",
+    ),
+    (
+        r"value of (\S+) is out of range (\w+)",
+        r"integer overflow: \1 doesn't fit into a \2. Cast the numbers to DECIMAL(38) or DOUBLE",
+    ),
+    (
+        r'column "(?:[^"]*\.)?(?P<word>[^".]+)" must appear in the GROUP BY',
+        r"\g<word> must be in GROUP BY, or within an aggregate such as max(\g<word>)",
+    ),
+    (
+        r"Aggregate function calls cannot be nested",
+        "an aggregate can't contain another one. Compute the inner one in a subquery",
+    ),
+    (
+        r"does not support logical expression "
+        r"(?:InSubquery|Exists|ScalarSubquery|SetComparison|OuterReferenceColumn)",
+        "a subquery of this form, or in this place, is not supported. Write it as a join",
+    ),
+    (
+        r"does not support logical expression WindowFunction",
+        "a window function is not allowed in this place. To filter by it, use QUALIFY",
+    ),
+    (
+        r"Unsupported JOIN operator (?P<word>Semi|Anti)",
+        r"this join needs a side. Write LEFT or RIGHT before \g<word>",
+    ),
+    (
+        r"Ambiguous reference to unqualified field \"?(?P<word>[^\s\"]+)\"?$",
+        r"\g<word> is ambiguous. Name its table, as in TABLE.\g<word>",
+    ),
+    (r"Unsupported SQL type (?P<word>\w+)", r"no type is named \g<word>"),
+    (r"table function '(?P<word>.*)' not found", r"no table function is named \g<word>"),
+    (
+        r"Unsupported ast node (?:in sqltorel: )?(?P<word>\w+)",
+        r"\g<word> is not supported",
+    ),
+    (
+        r"only supports a single SQL statement",
+        "give one query at a time, without a second one after ;",
+    ),
+    (
+        r"^(?:DML|DDL|Statement) not supported",
+        "only queries are supported, and no statement that changes tables or settings. "
+        "To save a result, use -o FILE (in a script: result.write(FILE))",
+    ),
+    (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
+)
+"""Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""
+
+
+def explained(error: BaseException, text: str) -> SqlError:
+    """Turn an exception that DataFusion raised for the query `text` into a readable SqlError."""
+    said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
+    if found := re.match(
+        r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said
+    ):
+        return _syntax_error(found[1].replace('\\"', '"'), found[2], found[3], text)
+    if found := re.match(r"Invalid function '(.*?)'", said):
+        return errors.at_word(_no_function(found[1]), text, found[1])
+    if found := re.match(r"No field named (\S*?\"?([^\s.\"]+)\"?)\.(?: |$)", said):
+        return errors.at_word(errors.no_column(_tidied(found[1]), found[2], []), text, found[2])
+    if found := re.match(r"table '(?:datafusion\.)?(?:public\.)?(.*)' not found", said):
+        return errors.at_word(errors.no_table(found[1]), text, found[1].partition(".")[0])
+    for pattern, message in _REWORDINGS:
+        if found := re.search(pattern, said):
+            word = found.groupdict().get("word", "")
+            return errors.at_word(_tidied(found.expand(message)), text, word)
+    quoted = re.search(r"'([^'(]+)['(]", said)
+    return errors.at_word(_tidied(said), text, quoted[1] if quoted else "")
+
+
+def _tidied(message: str) -> str:
+    """Remove the parts of a message that only DataFusion's developers can use."""
+    message = _DUMP.split(message)[0].partition("This issue was likely caused by a bug")[0]
+    message = message.replace("This feature is not implemented: ", "not supported: ")
+    # Leave the user's own values alone, which are in quotes.
+    parts = re.split(r"((?<!\w)'[^']*')", message)
+    for at in range(0, len(parts), 2):
+        parts[at] = re.sub(r"\b_table\d+\.", "", parts[at])
+        for pattern, name in _TYPES.items():
+            parts[at] = re.sub(rf"\b{pattern}(?!\w)", name, parts[at])
+    message = "".join(parts).rstrip(" :,")
+    return message[:MESSAGE_CHARS_MAX] + "…" * (len(message) > MESSAGE_CHARS_MAX)
+
+
+def _syntax_error(said: str, line: str | None, column: str | None, text: str) -> SqlError:
+    """Return the error for a query that DataFusion's parser has rejected at `line` and `column`."""
+    from grid.data.sql.language import parsing
+
+    if parsing.parse(text):
+        # The position is one in the translated query.
+        word = said.partition("found: ")[2]
+        return errors.at_word(f"the syntax at or before {word} is not supported", text, word)
+    start = len(text.rstrip())
+    if line and column:
+        start = sum(len(each) + 1 for each in text.split("\n")[: int(line) - 1]) + int(column) - 1
+    message = said.replace("Expected:", "expected").replace("found: EOF", "found the end")
+    message = _tidied(message.replace("found:", "found"))
+    # DataFusion may have stumbled over valid syntax that it lacks, before the real mistake.
+    if (later := parsing.first_mistake(text)) > start + len(text[start:].partition(" ")[0]):
+        start, message = later, "this was not expected"
+    end = start + len(re.split(r"\W", text[start:], maxsplit=1)[0])
+    return errors.at(f"syntax error: {message}", text, start, end)
+
+
+def _no_function(name: str) -> str:
+    """Return the message for a call of an unknown function.
+
+    It suggests another function only if `name` looks like a typing error. DataFusion suggests the
+    most similar name, however different, and that function usually has another purpose.
+    """
+    from grid.data.sql.language.engine import builtin_functions
+    from grid.data.sql.language.functions.calls import TEMPLATES, TRANSLATIONS
+
+    known = {*builtin_functions(), *TEMPLATES, *TRANSLATIONS}
+    if name in known:
+        return f"{name} can't be used in this way. A window function needs OVER (…) after it"
+    letters = "abcdefghijklmnopqrstuvwxyz_"
+    near = {
+        variant
+        for at in range(1, len(name) + 1)
+        for head, tail in [(name[:at], name[at:])]
+        for variant in (
+            head + tail[1:],
+            head + tail[1:2] + tail[:1] + tail[2:],
+            *(head + letter + tail for letter in letters),
+        )
+    }
+    close = sorted(near & known) if len(name) >= 4 else []
+    return f"no function is named {name}" + (f". Did you mean {close[0]}?" if close else "")
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether `error` means that DataFusion or Python ran out of memory."""
+    return isinstance(error, MemoryError) or bool(re.search(r"Resources ?[eE]xhausted", str(error)))
+
+
+def is_in_data(error: BaseException) -> bool:
+    """Return whether `error` comes from the data, as a division by zero does. Running the query
+    with a different plan would then fail too.
+    """
+    return bool(
+        re.search(
+            r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error"
+            r"|regex parse error|Error parsing|Unsupported date_trunc",
+            str(error),
+        )
+    )
+
+
+def is_panic(error: BaseException) -> bool:
+    """Return whether `error` reports a bug in DataFusion's Rust code. It is no `Exception`."""
+    return type(error).__name__ == "PanicException"
