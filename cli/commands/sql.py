@@ -32,6 +32,7 @@ from cli.interrupts import termination_raises
 from cli.options import Debug
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
+from grid.data.sql.errors import SqlError
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
@@ -159,12 +160,18 @@ def run(
 def query_text(query: str) -> str:
     """Return the SQL for an argument that is a query, a .sql file or "-" for stdin.
 
-    Raises UsageError if the query is empty.
+    Raises UsageError if the query is empty. Exits if it exceeds a limit, or misuses a function
+    such as `read_csv`.
     """
     if query == "-":
         query = sys.stdin.read()
     elif query.endswith(".sql") and (os.path.exists(query) or " " not in query):
         query = Path(query).read_text("utf-8-sig")
+    try:
+        text.sources(query)
+    except SqlError as error:
+        console.say(f"error: {error}")
+        raise typer.Exit(FAILED) from None
     if not text.tokens(query):
         raise UsageError("the query is empty", "grid sql \"SELECT count(*) FROM 'sales.csv'\"")
     return query

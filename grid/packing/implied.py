@@ -60,7 +60,12 @@ def _readers(sources: dict[Path, str]) -> list[str]:
     for path, code in sources.items():
         for string in _strings(code):
             is_query = bool(re.match(r"(?is)\W*(select|with|from|describe)\s|\s*--", string))
-            for place in text.paths(string) if is_query else [string]:
+            try:
+                named = text.paths(string) if is_query else [string]
+            # The query reports its own mistake when it runs.
+            except SqlError:
+                continue
+            for place in named:
                 # A script may use web URLs for other purposes than tables.
                 if urls.kind_of(place) == "web" and not (is_query or _TABLE_URL.search(place)):
                     continue
