@@ -96,7 +96,7 @@ def plan_query(
         whole = functools.cache(
             lambda: session.frame_of(context, query, tables, huge).execution_plan()
         )
-        schema = result_schema(frame.schema(), tables)
+        schema = result_schema(session.schema_of(context, frame), tables)
         try:
             if not paths:
                 raise Unsplittable("it reads no files")

@@ -130,7 +130,8 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         calls = [(file, folder, (0, file.size), scans) for file in sparse]
         for path, copy in zip(sparse.values(), local.call_each(local.parquet, calls), strict=True):
             os.replace(copy, path)
-        schema = pa.schema((each.name, plain(each.type)) for each in frame.schema())
+        columns = session.schema_of(context, frame)
+        schema = pa.schema((each.name, plain(each.type)) for each in columns)
         if physical.partition_count > 1 and re.search(
             "Join|Repartition", physical.display_indent()
         ):
@@ -146,4 +147,4 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
             pa.record_batch(batch.to_pyarrow().columns, schema=schema)
             for batch in itertools.chain(*streams)
         )
-        return Result(result_schema(frame.schema(), tables), shuffle.write([batches], folder)[0])
+        return Result(result_schema(columns, tables), shuffle.write([batches], folder)[0])

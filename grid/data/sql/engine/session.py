@@ -136,6 +136,14 @@ def frame_of(
     return plan(translate(query, shown, plan, huge))
 
 
+def schema_of(session: Any, frame: Any) -> Any:
+    """Return the Arrow schema of the rows that `frame` produces.
+
+    `frame.schema()` is not reliable. It gives a CASE or a UNION the type of its first branch.
+    """
+    return session.create_dataframe_from_logical_plan(frame.optimized_logical_plan()).schema()
+
+
 def register_views(
     session: Any, tables: Mapping[str, Table], huge: Collection[str] | None = None
 ) -> None:

@@ -5,12 +5,14 @@ names as case-sensitive, and answers a few valid queries wrongly. `translate.py`
 query through these steps, and is the place to start reading:
 
 1. `parsing.py` turns the text into a syntax tree, with the sqlglot dialect in `dialect.py`.
-2. `names.py` decides which table and column each name refers to, with the help of `scopes.py`.
-3. Rules replace parts of the tree. `functions/` supplies the functions that DataFusion lacks,
-   `operators.py` corrects arithmetic and comparisons, and `workarounds.py` and `outer_joins.py`
-   avoid the bugs of DataFusion's optimizer. `rules.py` applies them, and a rule learns
-   the type of an expression from `engine.py`.
-   `coercions.py` accepts values in place of another type, as other databases do.
+2. `names.py` and `from_clauses.py` decide which table and column each name refers to, with the help
+   of `scopes.py`.
+3. Rules replace parts of the tree. `rules.py` applies them, and a rule learns the type of an
+   expression from `engine.py`.
+   - `functions/` supplies the functions that DataFusion lacks.
+   - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons.
+   - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
+   - `workarounds.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
 4. `dialect.py` writes the tree as text again.
 
 Importing sqlglot takes a tenth of a second, so other packages import these modules only inside

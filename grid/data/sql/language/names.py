@@ -4,7 +4,7 @@
 
 - Every table has a name that no enclosing query uses, and every column is written with its table,
   in the spelling of its schema. An inner query therefore can't capture an outer query's column.
-- `*` becomes a list of columns, and USING and NATURAL become ON.
+- `*` becomes a list of columns, and USING and NATURAL become ON (see `from_clauses.py`).
 - An alias that is used in the same SELECT is replaced with its expression.
 - Every column of a result has an alias, so that later rules can't change its name. If the user gave
   none, the alias is the name that DataFusion would have chosen.
@@ -15,9 +15,7 @@ If the columns of a table can't be determined, the names that may refer to them 
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Collection, Iterator
-from typing import NamedTuple
 
 from sqlglot import exp
 
@@ -26,7 +24,8 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import identifier, operand, write
 from grid.data.sql.language.engine import Engine
-from grid.data.sql.language.scopes import Field, Scope, matching, named, unused
+from grid.data.sql.language.from_clauses import FromClauses
+from grid.data.sql.language.scopes import Cte, Ctes, Field, Scope, matching, named, unused
 from grid.data.sql.language.tree import (
     in_aggregate,
     is_constant,
@@ -41,17 +40,6 @@ each use the previous one twice would otherwise grow without bound.
 """
 
 
-class Cte(NamedTuple):
-    """A table that is defined by WITH."""
-
-    node: exp.CTE
-    fields: list[Field] | None
-
-
-Ctes = tuple[Cte, ...]
-"""The WITH tables that are visible, from the outermost to the innermost."""
-
-
 class Resolver:
     """Resolves the names of the query `text`, which may use `tables`.
 
@@ -59,13 +47,12 @@ class Resolver:
     """
 
     def __init__(self, text: str, tables: Collection[str], engine: Engine) -> None:
-        self._text, self._engine = text, engine
-        self._tables = {
+        self.text, self._engine = text, engine
+        self.tables = {
             name: engine.fields(f"SELECT * FROM {write(identifier(name))}") for name in tables
         }
-        self._columns = [each.name for fields in self._tables.values() for each in fields or ()]
-        self._generated: list[str] = []
-        self._paths: set[str] = set()
+        self._columns = [each.name for fields in self.tables.values() for each in fields or ()]
+        self._from = FromClauses(self)
         self._after_as = {
             token.start
             for before, token in itertools.pairwise(parsing.tokens(text))
@@ -73,19 +60,24 @@ class Resolver:
         }
 
     def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
-        """Resolve the query `node`. Return the columns of its result, or None if unknown."""
+        """Resolve the query `node`. Return the columns of its result, or None if unknown.
+
+        The columns are also kept in the node's `meta["fields"]`.
+        """
         for cte in node.ctes if isinstance(node, exp.Query) else ():
             ctes = (*ctes, self._cte(cte, outer, ctes))
         if isinstance(node, exp.Select):
-            return self._select(node, outer, ctes)
+            node.meta["fields"] = fields = self._select(node, outer, ctes)
+            return fields
         if isinstance(node, exp.SetOperation):
             left = node.meta.pop("anchor", None) or self.query(node.this, outer, ctes)
             fields = _combined(node, left, self.query(node.expression, outer, ctes))
         elif isinstance(node, exp.Subquery):
             fields = self.query(node.this, outer, ctes)
         else:
-            self._expression(node, Scope(outer), ctes)
-            return self._ask(node, ctes)
+            self.expression(node, Scope(outer), ctes)
+            return self.ask(node, ctes)
+        node.meta["fields"] = fields
         self._order(node, fields, Scope(outer, is_known=fields is not None), ctes)
         return fields
 
@@ -97,20 +89,20 @@ class Resolver:
             each.name.lower() == cte.alias.lower() for each in body.find_all(exp.Table)
         )
         if not (cte.parent.args.get("recursive") and isinstance(body, exp.Union) and uses_itself):
-            return Cte(cte, self._renamed(cte, self.query(cte.this, outer, ctes)))
+            return Cte(cte, self.renamed(cte, self.query(cte.this, outer, ctes)))
         anchor = body.meta["anchor"] = self.query(body.this, outer, ctes)
-        result = Cte(cte, self._renamed(cte, anchor))
+        result = Cte(cte, self.renamed(cte, anchor))
         self.query(cte.this, outer, (*ctes, result))
         return result
 
-    def _renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None:
+    def renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None:
         """Apply the column names in an alias such as `t(a, b)` to `fields`."""
         alias = node.args.get("alias")
         if fields is None or not alias or not alias.columns:
             return fields
         if len(alias.columns) > len(fields):
             message = f"{alias.name} is given {len(alias.columns)} names for {len(fields)} columns"
-            raise self._error(message, alias)
+            raise self.error(message, alias)
         names = [*map(self._spelled, alias.columns)]
         names += [each.name for each in fields[len(names) :]]
         alias.set("columns", list(map(identifier, names)))
@@ -127,7 +119,7 @@ class Resolver:
         own = alias.name if alias.meta.get("start") in self._after_as else alias.name.lower()
         return next(iter(matching(alias.name, self._columns)), own)
 
-    def _ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None:
+    def ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None:
         """Return the columns that DataFusion finds in a query or in an item of FROM."""
         text = write(node)
         text = text if isinstance(node, exp.Query) or not node.parent else f"SELECT * FROM {text}"
@@ -135,137 +127,18 @@ class Resolver:
             text = f"WITH {write(cte.node)} ({text})"
         return self._engine.fields(text)
 
-    def _error(self, message: str, node: exp.Expr) -> SqlError:
-        return parsing.error_at(message, self._text, node)
+    def error(self, message: str, node: exp.Expr) -> SqlError:
+        return parsing.error_at(message, self.text, node)
 
-    # The FROM clause
-
-    def _joined(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
-        """Add the columns of `first` and of the tables that are joined to it to `scope`."""
-        # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
-        # columns since the last comma.
-        start = len(scope.fields), len(scope.qualified)
-        self._relation(first, scope, ctes)
-        for join in joins:
-            middle = len(scope.fields), len(scope.qualified)
-            if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
-                start = middle
-            self._relation(join.this, scope, ctes)
-            left, right = scope.fields[start[0] : middle[0]], scope.fields[middle[0] :]
-            left_all, right_all = (
-                scope.qualified[start[1] : middle[1]],
-                scope.qualified[middle[1] :],
-            )
-            for key in ("on", "match_condition"):
-                if condition := join.args.get(key):
-                    self._expression(condition, scope, ctes)
-            keys = self._keys(join, left, right) if scope.is_known else {}
-            if join.kind in ("SEMI", "ANTI"):
-                is_right = join.side == "RIGHT"
-                scope.fields[start[0] :] = right if is_right else left
-                scope.qualified[start[1] :] = right_all if is_right else left_all
-                continue
-            for side, padded in (("LEFT", right + right_all), ("RIGHT", left + left_all)):
-                for each in padded if join.side in (side, "FULL") else ():
-                    each.is_padded = True
-            merged = {
-                one: Field(one.name, [one, other], is_key=True) if join.side == "FULL" else other
-                for one, other in keys.items()
-                if join.side in ("RIGHT", "FULL")
-            }
-            scope.fields[start[0] :] = [
-                *(merged.get(each, each) for each in left),
-                *(each for each in right if each not in keys.values()),
-            ]
-
-    def _keys(self, join: exp.Join, left: list[Field], right: list[Field]) -> dict[Field, Field]:
-        """Replace USING or NATURAL with ON. Return the pairs of columns that must be equal."""
-        words = join.args.get("using") or []
-        if join.method == "NATURAL":
-            words = [identifier(each.name) for each in left if named(each.name, right)]
-            if not words:
-                raise self._error("the tables of NATURAL JOIN have no column in common", join)
-            join.set("method", None)
-        keys = {
-            self._one(named(word.name, left), word, left): self._one(
-                named(word.name, right), word, right
-            )
-            for word in words
-        }
-        if keys:
-            equal = (exp.EQ(this=a.reference(), expression=b.reference()) for a, b in keys.items())
-            join.set("using", None)
-            join.set("on", exp.and_(*equal, copy=False))
-        return keys
-
-    def _relation(self, node: exp.Expr, scope: Scope, ctes: Ctes) -> None:
-        """Add the columns of one item of FROM to `scope`."""
-        if isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Select):
-            # This may be a join in brackets.
-            inner = node.this
-            if joins := inner.args.get("joins"):
-                self._joined(inner, joins, scope, ctes)
-                return
-        names = [node.alias] if node.alias else []
-        if isinstance(node, exp.Table) and (found := self._table(node, ctes)):
-            fields, names = found[0], names or found[1]
-        elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
-            fields = self.query(node, scope.outer, ctes)
-        elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):
-            fields = self.query(node.this, scope, ctes)
-        else:
-            self._expression(node, Scope(scope), ctes)
-            alone = node.copy()
-            alone.set("joins", None)
-            alone.parent = node.parent
-            fields, names = self._ask(alone, ctes), names or [node.name] * bool(node.name)
-        if (fields := self._renamed(node, fields)) is None:
-            scope.is_known = False
-            return
-        name = names[0] if names else ""
-        if not name or any(each.table == name for at in scope.chain() for each in at.qualified):
-            name = f"_table{len(self._generated) + 1}"
-            self._generated.append(name)
-        columns = node.args["alias"].columns if node.args.get("alias") else None
-        node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
-        for each in fields:
-            # The columns of a subquery without a name can still be named with their own tables.
-            source = each.item.this.meta.get("field") if each.item else None
-            qualifiers = tuple(names) or ("", *(source.qualifiers if source else ()))
-            scope.fields.append(
-                Field(each.name, [each], table=name, relation=node, qualifiers=qualifiers)
-            )
-            scope.qualified.append(scope.fields[-1])
-
-    def _table(self, node: exp.Table, ctes: Ctes) -> tuple[list[Field] | None, list[str]] | None:
-        """Return the columns and the names of a table, or None if only DataFusion knows it."""
-        source = parsing.source_of(node, self._text)
-        if not source and not isinstance(node.this, exp.Identifier):
-            return None
-        if node.db.lower() == "information_schema":
-            for part in node.parts:
-                part.set("this", part.name.lower())
-            return None
-        name = source.key if source else node.name
-        if found := matching(name, reversed(ctes), lambda cte: cte.node.alias):
-            node.set("this", identifier(found[0].node.alias))
-            return found[0].fields, [node.name]
-        if not (keys := matching(name, self._tables)) or node.db.lower() not in ("", "public"):
-            raise self._error(
-                errors.no_table(".".join(part.name for part in node.parts)), node.parts[0]
-            )
-        node.set("this", identifier(keys[0]))
-        # As in DuckDB, the table 'data/sales.csv' can also be called `sales`.
-        path = source.paths[0] if source else keys[0]
-        self._paths.add(path)
-        return self._tables[keys[0]], [path, path.rpartition("/")[2].partition(".")[0]]
-
-    # The other clauses
+    # The clauses of a SELECT
 
     def _select(self, node: exp.Select, outer: Scope | None, ctes: Ctes) -> list[Field] | None:
         scope = node.meta["scope"] = Scope(outer)
         if tables := node.args.get("from_"):
-            self._joined(tables.this, node.args.get("joins") or [], scope, ctes)
+            # If FROM comes before SELECT, sqlglot attaches the joins to the first table.
+            joins = [*(tables.this.args.pop("joins", None) or ()), *(node.args.get("joins") or ())]
+            node.set("joins", joins)
+            self._from.add(tables.this, joins, scope, ctes)
         fields: list[Field] = []
         is_complete = True
         for item in node.expressions:
@@ -278,7 +151,7 @@ class Resolver:
         for key in ("where", "group", "having", "windows", "qualify"):
             clauses = node.args.get(key) or []
             for clause in clauses if isinstance(clauses, list) else [clauses]:
-                self._expression(clause, scope, ctes, fields)
+                self.expression(clause, scope, ctes, fields)
         self._order(node, fields if is_complete else None, scope, ctes)
         if not is_complete or not self._name_items(node, fields, ctes):
             return None
@@ -296,7 +169,7 @@ class Resolver:
         name = self._spelled(item.args["alias"]) if isinstance(item, exp.Alias) else ""
         holder = exp.Alias(this=item.this if isinstance(item, exp.Alias) else item)
         holder.parent = select
-        self._expression(holder, scope, ctes, earlier)
+        self.expression(holder, scope, ctes, earlier)
         name = name or holder.this.unnest().meta.get("name", "")
         yield exp.Alias(this=holder.this, alias=identifier(name)) if name else holder.this
 
@@ -304,21 +177,21 @@ class Resolver:
         star = item if isinstance(item, exp.Star) else item.this
         fields = scope.fields if star is item else scope.of_table(item.text("table"))
         if not fields:
-            raise self._error(f"{write(item)} matches no table in FROM", item)
+            raise self.error(f"{write(item)} matches no table in FROM", item)
         if star.args.get("ilike"):
-            raise self._error("* ILIKE is not supported. List the columns", star)
+            raise self.error("* ILIKE is not supported. List the columns", star)
 
         def chosen(word: exp.Expr) -> list[Field]:
             parts = (
                 [part.name for part in word.parts] if isinstance(word, exp.Column) else [word.name]
             )
             found = [each for each in scope.find(parts)[0] if each in fields]
-            return found or [self._one(named(parts[-1], fields), word, fields)]
+            return found or [self.one(named(parts[-1], fields), word, fields)]
 
         left_out = {each for word in star.args.get("except_") or () for each in chosen(word)}
         values, names = {}, {}
         for change in star.args.get("replace") or ():
-            self._expression(change, scope, ctes)
+            self.expression(change, scope, ctes)
             values[chosen(change.args["alias"])[0]] = change.this
         for change in star.args.get("rename") or ():
             names[chosen(change.this)[0]] = change.alias
@@ -337,7 +210,7 @@ class Resolver:
                 key.set("this", exp.Literal.number(position))
         for key in ("order", "distinct", "limit", "offset"):
             if isinstance(clause := node.args.get(key), exp.Expr):
-                self._expression(clause, scope, ctes, fields or [])
+                self.expression(clause, scope, ctes, fields or [])
 
     def _name_items(self, node: exp.Select, fields: list[Field], ctes: Ctes) -> bool:
         """Give each item of a SELECT an alias, which no other item has.
@@ -346,13 +219,21 @@ class Resolver:
         """
         holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
         is_seen = not isinstance(holder, exp.Select) and not node.meta["scope"].is_correlated
-        asked = self._ask(node, ctes) if is_seen and not all(each.name for each in fields) else None
+        asked = self.ask(node, ctes) if is_seen and not all(each.name for each in fields) else None
         if asked and len(asked) != len(fields):
             return False
         names = [
-            each.name or (self._tidied(asked[at].name) if asked else _label(node.expressions[at]))
+            each.name
+            or (self._from.tidied(asked[at].name) if asked else _label(node.expressions[at]))
             for at, each in enumerate(fields)
         ]
+        if _is_tested(node):
+            # DataFusion adds the columns of correlated conditions, whose names must not clash.
+            names = [f"_item{at}" for at in range(len(names))]
+            for key in ("order", "distinct"):
+                for column in node.args[key].find_all(exp.Column) if node.args.get(key) else ():
+                    if column.meta.get("field") in fields:
+                        column.set("this", identifier(names[fields.index(column.meta["field"])]))
         # DataFusion calls a second `id` in a named subquery `id:1`.
         is_named = isinstance(holder, exp.CTE) or bool(node.parent and node.parent.alias)
         seen: set[str] = set()
@@ -366,15 +247,9 @@ class Resolver:
         node.set("expressions", [each.item for each in fields])
         return True
 
-    def _tidied(self, name: str) -> str:
-        """Remove the names of tables from the name of a column, as in `sum(sales.csv.price)`."""
-        for table in [*self._generated, *(self._paths if re.search(r"[( \[]", name) else ())]:
-            name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
-        return name
-
     # Expressions
 
-    def _expression(
+    def expression(
         self, root: exp.Expr, scope: Scope, ctes: Ctes, results: list[Field] | None = None
     ) -> None:
         """Resolve the names within `root`. They may also refer to `results`, the query's items."""
@@ -407,7 +282,7 @@ class Resolver:
             return self._aliased(node, clause, result, results.index(result) + 1)
         if not found and not each.is_known:
             return node
-        field = self._one(found, node, [*scope.fields, *results])
+        field = self.one(found, node, [*scope.fields, *results])
         for inner in scopes[:depth]:
             inner.is_correlated = True
         value = field.reference()
@@ -430,17 +305,17 @@ class Resolver:
         if is_volatile(value):
             if isinstance(clause, exp.Alias | exp.Where):
                 message = f"{node.name} is random, so its alias can't be used here. Use a subquery"
-                raise self._error(message, node)
+                raise self.error(message, node)
             return result.reference()
         if sum(1 for _ in value.walk()) > ALIAS_NODES_MAX:
-            raise self._error(f"{node.name} is too complex to be used again. Use a subquery", node)
+            raise self.error(f"{node.name} is too complex to be used again. Use a subquery", node)
         copy = value.copy()
         # A bare number in GROUP BY would mean a position.
         copy = operand(copy) if not copy.is_int else exp.cast(copy, "BIGINT")
         copy.unnest().meta["name"] = result.name
         return copy
 
-    def _one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field:
+    def one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field:
         """Return the only field in `found`, which has the matches for `word` among `known`."""
         if len(found) == 1:
             return found[0]
@@ -451,7 +326,7 @@ class Resolver:
             message = f"{last.name} is ambiguous. Name its table, as in {table}.{last.name}"
         else:
             message = errors.no_column(write(word), last.name, [each.name for each in known])
-        raise self._error(message, last)
+        raise self.error(message, last)
 
 
 def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int) -> bool:
@@ -473,6 +348,12 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
     return isinstance(clause, exp.Order | exp.Distinct) or (
         depth > 0 and isinstance(clause, exp.Group | exp.Qualify)
     )
+
+
+def _is_tested(select: exp.Select) -> bool:
+    """Return whether `select` is the operand of EXISTS, IN, ANY or ALL."""
+    node = select.parent if isinstance(select.parent, exp.Subquery) else select
+    return node.arg_key == "query" or isinstance(node.parent, exp.Exists | exp.Any | exp.All)
 
 
 def _sort_by_items(select: exp.Select, fields: list[Field]) -> None:

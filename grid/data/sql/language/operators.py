@@ -17,13 +17,12 @@ from sqlglot import exp
 from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.scopes import matching
-from grid.data.sql.language.tree import is_constant
+from grid.data.sql.language.scopes import Field, matching
+from grid.data.sql.language.tree import COMPARISONS, is_constant
 
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
 _ARITHMETIC = {exp.Add: operator.add, exp.Sub: operator.sub, exp.Mul: operator.mul}
-_COMPARISONS = (exp.EQ, exp.NEQ, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between, exp.In)
 
 
 @rule(exp.Literal)
@@ -91,28 +90,52 @@ def _checked(node: exp.Expr) -> exp.Expr:
     return cast(wide, kind)
 
 
-@rule(exp.IntDiv)
-def _integer_division(node: exp.Expr, context: Context) -> exp.Expr | None:
-    """Translate `//`. As in DuckDB, it is an ordinary division if an operand is no integer."""
-    return build("$1 / $2", node.this, node.expression)
+@rule(exp.Div, exp.IntDiv)
+def _division(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Drop the fraction of a quotient of integers, even if they are held in decimals.
+
+    A huge sum is a decimal, and so is a mix of unsigned 64-bit integers and signed ones. As in
+    DuckDB, `//` is an ordinary division if an operand is no integer.
+    """
+    sides = node.this, node.expression
+    if all(map(_is_whole, sides)) and is_a(
+        build("$1 % $2", *(each.copy() for each in sides)), "decimal"
+    ):
+        return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
+    return build("$1 / $2", *sides) if isinstance(node, exp.IntDiv) else None
 
 
-@rule(*_COMPARISONS)
+def _is_whole(node: exp.Expr) -> bool:
+    """Return whether `node` is an integer, or a decimal that was computed from integers alone."""
+    if not is_a(node, "decimal"):
+        return is_a(node, "integer")
+    waiting: list[Field] = [Field("", item=node)]
+    seen = set()
+    while waiting:
+        if (field := waiting.pop()) in seen:
+            continue
+        seen.add(field)
+        parts = list(field.item.walk()) if field.item else []
+        is_stored = not parts and not field.inputs and field.name and "decimal" in str(field.type)
+        if is_stored or any(each.meta.get("is_decimal") for each in parts):
+            return False
+        waiting += [*field.inputs, *(each.meta["field"] for each in parts if "field" in each.meta)]
+    return not type_of(node).scale
+
+
+@rule(exp.Cast, exp.TryCast)
+def _to_decimal(node: exp.Expr, context: Context) -> None:
+    """Tell the user's casts to a decimal from those that the rules add."""
+    node.meta["is_decimal"] = node.args["to"].is_type("decimal")
+
+
+@rule(*COMPARISONS)
 def _comparison(node: exp.Expr, context: Context) -> exp.Expr | None:
     if node.args.get("query") or isinstance(node.args.get("expression"), exp.Any | exp.All):
         return None
     sides = list(node.iter_expressions())
     if any(is_a(side, "date", "timestamp") for side in sides[:3]):
         _check_times(sides, context)
-    # DataFusion skips the parts of a Parquet file whose statistics rule out a match, but statistics
-    # ignore NaN. The call hides the column from that check. It also gives NaN a positive sign, so
-    # that NaN is greater than every number.
-    columns = [side for side in sides if not is_constant(side)]
-    if context.huge is not None and len(columns) == 1:
-        (column,) = columns
-        if isinstance(column.unnest(), exp.Column) and is_a(column, "float32", "float64"):
-            nan = cast(exp.Literal.string("NaN"), "REAL" if is_a(column, "float32") else "DOUBLE")
-            column.replace(call("nanvl", column.copy(), nan))
     return None
 
 

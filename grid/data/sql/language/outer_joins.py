@@ -21,10 +21,7 @@ from sqlglot import exp
 from grid.data.sql.language.dialect import build, identifier
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
-from grid.data.sql.language.tree import in_aggregate, own_nodes
-
-_AFTER_WHERE = ("expressions", "distinct", "group", "having", "windows", "qualify", "order")
-"""The parts of a SELECT that are computed from the rows that have passed WHERE."""
+from grid.data.sql.language.tree import after_where, in_aggregate, own_nodes
 
 
 @rule(exp.Select)
@@ -65,19 +62,13 @@ def _copy(field: Field) -> None:
     table.replace(outer)
     outer.set("joins", table.args.pop("joins", None))
     inner.set("from_", exp.From(this=table))
-    for part in _parts(select):
+    for part in after_where(select):
         for column in list(part.find_all(exp.Column)):
             if column.meta.get("field") is field:
                 column.replace(copy.reference())
     for each in select.meta["scope"].qualified:
         if each.relation is table:
             each.relation = outer
-
-
-def _parts(select: exp.Select) -> Iterator[exp.Expr]:
-    for key in _AFTER_WHERE:
-        value = select.args.get(key) or []
-        yield from value if isinstance(value, list) else [value]
 
 
 def _keys(select: exp.Select) -> Iterator[exp.Expr]:
@@ -89,7 +80,7 @@ def _keys(select: exp.Select) -> Iterator[exp.Expr]:
         or isinstance(select.parent, exp.SetOperation)
     ):
         yield from items
-    for node in (each for part in _parts(select) for each in own_nodes(part)):
+    for node in (each for part in after_where(select) for each in own_nodes(part)):
         if isinstance(node, exp.Window):
             yield from node.args.get("partition_by") or ()
         elif isinstance(node, exp.Group | exp.Order | exp.Distinct):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from sqlglot import exp
 
@@ -95,6 +95,17 @@ class Scope:
             if parts[at:] and (found := named(parts[at], self.of_table(parts[at - 1]))):
                 return found, parts[at + 1 :]
         return named(parts[0], self.fields), parts[1:]
+
+
+class Cte(NamedTuple):
+    """A table that is defined by WITH."""
+
+    node: exp.CTE
+    fields: list[Field] | None
+
+
+Ctes = tuple[Cte, ...]
+"""The WITH tables that are visible, from the outermost to the innermost."""
 
 
 def matching(name: str, candidates: Iterable[T], key: Callable[[T], str] = str) -> list[T]:

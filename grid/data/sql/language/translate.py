@@ -12,11 +12,14 @@ from grid.data.sql.errors import SqlError
 # Importing a module registers its rules. The rules for one node are tried in this order.
 from grid.data.sql.language import (  # noqa: F401
     coercions,
+    correlation,
+    floats,
     functions,
     operators,
     outer_joins,
     parsing,
     rules,
+    subqueries,
     workarounds,
 )
 from grid.data.sql.language.dialect import write

@@ -12,6 +12,7 @@ VOLATILE = frozenset({"random", "rand", "uuid"})
 """The functions that return another value each time that they are called."""
 MODIFIERS = (exp.Filter, exp.WithinGroup, exp.IgnoreNulls, exp.RespectNulls, exp.Window)
 """The nodes that sqlglot wraps around a call for the clauses that follow it, such as OVER."""
+COMPARISONS = (exp.EQ, exp.NEQ, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between, exp.In)
 ADDED_AGGREGATES: set[str] = set()
 """The names of the aggregate functions that `functions/` adds to those of DataFusion."""
 
@@ -64,7 +65,39 @@ def is_constant(node: exp.Expr) -> bool:
 
 def is_correlated(query: exp.Expr) -> bool:
     """Return whether the resolved `query` refers to a column of a query around it."""
+    return any("scope" in each.meta and each.meta["scope"].is_correlated for each in selects(query))
+
+
+def outer_columns(query: exp.Expr) -> list[exp.Column]:
+    """Return the columns within the resolved `query` that belong to a query around it.
+
+    No table has the name of a table in an enclosing query, so the names alone decide that.
+    """
+    own = {each.name for each in query.find_all(exp.TableAlias)}
+    return [each for each in query.find_all(exp.Column) if each.table and each.table not in own]
+
+
+def is_total(query: exp.Expr) -> bool:
+    """Return whether `query` is a SELECT that aggregates its rows without GROUP BY."""
+    return (
+        isinstance(query, exp.Select)
+        and not query.args.get("group")
+        and any(map(is_aggregate, own_nodes(query)))
+    )
+
+
+def selects(query: exp.Expr) -> Iterator[exp.Select]:
+    """Yield `query` if it is a SELECT, or else the SELECTs that its set operations combine."""
     query = query.unnest()
-    if isinstance(query, exp.SetOperation):
-        return is_correlated(query.this) or is_correlated(query.expression)
-    return "scope" in query.meta and query.meta["scope"].is_correlated
+    if isinstance(query, exp.Select):
+        yield query
+    elif isinstance(query, exp.SetOperation):
+        yield from selects(query.this)
+        yield from selects(query.expression)
+
+
+def after_where(select: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield the parts of a SELECT that are computed from the rows that have passed WHERE."""
+    for key in ("expressions", "distinct", "group", "having", "windows", "qualify", "order"):
+        value = select.args.get(key) or []
+        yield from value if isinstance(value, list) else [value]

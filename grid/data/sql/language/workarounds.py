@@ -6,17 +6,14 @@ queries pass without it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from sqlglot import exp
 
 from grid.data.sql import errors
-from grid.data.sql.language.dialect import build, identifier, write
+from grid.data.sql.language.dialect import build, call, identifier, operand, write
+from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
-    is_aggregate,
-    is_constant,
-    is_correlated,
     own_nodes,
 )
 
@@ -35,81 +32,6 @@ def _with_duplicates(node: exp.Expr, context: Context) -> None:
             context.text,
             f"{node.key} ALL",
         )
-
-
-def _is_total(query: exp.Expr) -> bool:
-    """Return whether `query` is a correlated SELECT that aggregates its rows without GROUP BY."""
-    return (
-        isinstance(query, exp.Select)
-        and is_correlated(query)
-        and not query.args.get("group")
-        and any(map(is_aggregate, own_nodes(query)))
-    )
-
-
-def _row_sources(query: exp.Expr) -> Iterator[exp.Expr]:
-    """Yield `query` and the queries whose rows it reads, but not those that it uses as values."""
-    yield query
-    for node in query.iter_expressions():
-        if isinstance(node, exp.From | exp.Join | exp.Query) and node.arg_key != "on":
-            yield from _row_sources(node)
-
-
-@rule(exp.Exists, exp.In, exp.Any, exp.All)
-def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
-    """Correct EXISTS and IN over a correlated aggregate, such as `SELECT count(*) … WHERE k = t.k`.
-
-    Such a subquery returns a row even if no row matches, but DataFusion turns it into a join that
-    loses this row. It does get the subquery right when that is used as a single value.
-    """
-    subquery = node.args.get("query") if isinstance(node, exp.In) else node.this
-    if not isinstance(subquery, exp.Query):
-        return None
-    query = subquery.unnest()
-    totals = list(filter(_is_total, _row_sources(query)))
-    if not totals:
-        return None
-    if totals[0] is not query or any(map(query.args.get, ("having", "limit", "offset", "qualify"))):
-        raise context.error(
-            "a correlated aggregate without GROUP BY is not supported in this subquery. "
-            "Use it as a value, as in (SELECT count(*) …) = 0",
-            totals[0],
-        )
-    if isinstance(node, exp.Exists):
-        return exp.true()
-    value = exp.Subquery(this=query)
-    return build("$1 = $2", node.this, value) if isinstance(node, exp.In) else value
-
-
-@rule(exp.In)
-def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
-    """Write `= ANY` for `IN (subquery)` where it matters whether the result is null or false.
-
-    DataFusion's IN never yields null, except for a plain `NOT IN` among the conditions of WHERE.
-    `= ANY` is slower, but handles nulls correctly.
-    """
-    query = node.args.get("query")
-    if query is None or isinstance(node.this, exp.Tuple):
-        return None
-    above = list(_above(node))
-    if all(isinstance(each, exp.And | exp.Or) for each in above):
-        return None
-    is_plain = isinstance(above[0], exp.Not) and all(
-        isinstance(each, exp.And) for each in above[1:]
-    )
-    if is_plain and not is_correlated(query) and not is_constant(node.this):
-        return None
-    return exp.EQ(this=node.this, expression=exp.Any(this=query))
-
-
-def _above(node: exp.Expr) -> Iterator[exp.Expr]:
-    """Yield the operators between `node` and the clause that uses it as a condition."""
-    while node.parent and not isinstance(
-        node.parent, exp.Where | exp.Having | exp.Qualify | exp.Join | exp.Query
-    ):
-        node = node.parent
-        if not isinstance(node, exp.Paren):
-            yield node
 
 
 @rule(exp.And, exp.Or)
@@ -132,6 +54,49 @@ def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
                     build("CASE WHEN $1 IS NOT NULL THEN $2 END", inner.this.copy(), term.copy())
                 )
             seen.add(subject)
+
+
+@rule(exp.Select)
+def _distinct_on(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Translate DISTINCT ON to a window function in a query around this one.
+
+    DataFusion's own DISTINCT ON panics if two sort keys are equal. It also refuses subqueries,
+    expressions of aliases, and an ORDER BY that doesn't begin with the keys of ON.
+    """
+    distinct, order = node.args.get("distinct"), node.args.get("order")
+    if not distinct or not distinct.args.get("on") or not node.meta.get("fields"):
+        return None
+    items = {item.alias: item.this for item in node.expressions}
+    names: dict[exp.Expr, str] = {}
+
+    def column(value: exp.Expr) -> exp.Expr:
+        """Return the column of the inner query that computes `value`."""
+        return exp.column(identifier(names.setdefault(value, f"_item{len(names)}")))
+
+    def key(value: exp.Expr) -> exp.Expr:
+        if value.is_int and 0 < value.to_py() <= len(items):
+            return column([*items.values()][value.to_py() - 1])
+        holder = exp.Paren(this=value.copy())
+        for each in list(own_nodes(holder)):
+            if isinstance(each, exp.Column) and not each.table and each.name in items:
+                each.replace(operand(items[each.name].copy()))
+        return column(holder.this)
+
+    outer = exp.Select(
+        expressions=[column(value).as_(identifier(name)) for name, value in items.items()]
+    )
+    for each in order.expressions if order else ():
+        each.set("this", key(each.this))
+    keys = list(map(key, distinct.args["on"].expressions))
+    number = exp.Window(this=call("row_number"), partition_by=keys, order=order and order.copy())
+    outer.set("qualify", exp.Qualify(this=build("$1 = 1", number)))
+    for clause in ("order", "limit", "offset"):
+        outer.set(clause, node.args.pop(clause, None))
+    node.set("distinct", None)
+    node.set("expressions", [value.as_(identifier(name)) for value, name in names.items()])
+    outer.set("from_", exp.From(this=exp.Subquery(this=node)))
+    outer.meta.update(node.meta)
+    return outer
 
 
 @rule(exp.Select)
@@ -159,3 +124,26 @@ def _sort_by_hidden_namesake(node: exp.Expr, context: Context) -> exp.Expr | Non
     outer = exp.Select(expressions=list(items), from_=exp.From(this=exp.Subquery(this=node)))
     outer.meta.update(node.meta)
     return outer
+
+
+@rule(exp.Anonymous)
+def _rounded_decimal(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Make room for the extra digit of `ceil(9.5)`, and fix the type of a rounded decimal.
+
+    That type otherwise changes during planning, which breaks the operators that use the value.
+    """
+    if node.name.lower() not in ("round", "ceil", "floor") or not is_a(node, "decimal128"):
+        return None
+    value, kind = node.expressions[0], type_of(node)
+    if node.name.lower() == "round":
+        return cast(node, f"DECIMAL({kind.precision}, {kind.scale})")
+    wider = f"DECIMAL({min(kind.precision + 1, DIGITS_MAX)}, {kind.scale})"
+    return call(node.name, cast(value, wider))
+
+
+@rule(exp.Window)
+def _sliding_booleans(node: exp.Expr, context: Context) -> None:
+    """Replace bool_and and bool_or, which DataFusion refuses for a frame whose start moves."""
+    function = node.this.this if isinstance(node.this, exp.Filter) else node.this
+    if name := {"bool_and": "min", "bool_or": "max"}.get(function.name.lower()):
+        function.set("this", name)

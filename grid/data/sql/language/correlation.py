@@ -1,0 +1,108 @@
+"""Lets a subquery that is used as a value relate to the outer query in any way.
+
+DataFusion turns such a subquery into a join, and can do so only if each condition on an outer
+column has the form `inner_column = outer_expression`. It refuses a running total such as
+
+    SELECT (SELECT sum(b.v) FROM b WHERE b.day <= a.day) FROM a
+
+We join the subquery's tables with the distinct values of the outer columns, known as its domain.
+The subquery reads those values instead, and only equalities connect it to the outer query:
+
+    SELECT (SELECT sum(b.v) FROM b, (SELECT DISTINCT a.day FROM a) d
+            WHERE b.day <= d.day AND d.day = a.day) FROM a
+
+The real equalities compare a text form of each value, which exists for null too.
+"""
+
+from __future__ import annotations
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, identifier
+from grid.data.sql.language.engine import is_a
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import in_aggregate, is_total, is_volatile, outer_columns
+
+_KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
+
+
+@rule(exp.Subquery)
+def _value(node: exp.Expr, context: Context) -> None:
+    is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
+    if "field" in node.meta and not is_tested:
+        decorrelate(node.this, node)
+
+
+def decorrelate(query: exp.Expr, place: exp.Expr) -> None:
+    """Give `query` a domain if it needs one and can have one. It stands in place of `place`."""
+    owner = place.find_ancestor(exp.Select, exp.From, exp.Join)
+    if not is_total(query) or not isinstance(owner, exp.Select) or not owner.args.get("from_"):
+        return
+    assert isinstance(query, exp.Select)
+    where = query.args.get("where")
+    columns = outer_columns(query)
+    in_where = {id(each) for each in where.walk()} if where else set()
+    columns = [each for each in columns if id(each) in in_where or in_aggregate(each)]
+    if all(id(each) in in_where and _is_join_key(each, columns) for each in columns):
+        return
+    domain = exp.Select(
+        distinct=exp.Distinct(),
+        from_=owner.args["from_"].copy(),
+        joins=[join.copy() for join in owner.args.get("joins") or ()],
+    )
+    # The domain reads the outer tables a second time, and must find the same values in them.
+    if not _is_repeatable(domain, owner) or any(is_a(each, "nested", "binary") for each in columns):
+        return
+    # The copies are no longer columns of the outer query, which later rules may replace.
+    for each in domain.find_all(exp.Column):
+        each.meta.pop("field", None)
+    name = identifier(f"_domain{query.depth}")
+    keys = []
+    for at, column in enumerate(dict.fromkeys(each.copy() for each in columns)):
+        value, key = (exp.column(identifier(f"_{word}{at}"), name) for word in ("value", "key"))
+        own: exp.Expr = exp.column(column.this, column.args["table"])
+        if is_a(column, "floating"):
+            # NaNs differ in their bits, but have the same text.
+            own = build("nanvl($1, CAST('NaN' AS REAL))", own)
+        domain.append("expressions", own.as_(value.this))
+        domain.append("expressions", build(_KEY, own).as_(key.this))
+        keys.append(build("$1 = $2", key, build(_KEY, column.copy())))
+        for each in columns:
+            if each == column:
+                each.replace(value.copy())
+    table = exp.Subquery(this=domain, alias=exp.TableAlias(this=name))
+    query.append("joins", exp.Join(this=table, kind="CROSS"))
+    query.where(*keys, copy=False)
+
+
+def _is_join_key(column: exp.Expr, outer: list[exp.Column]) -> bool:
+    """Return whether the outer `column` is in a condition that DataFusion can join on."""
+    side = column
+    while not isinstance(side.parent, exp.Predicate | exp.Connector | exp.Where | exp.Query):
+        assert side.parent is not None
+        side = side.parent
+    equality = side.parent
+    if not isinstance(equality, exp.EQ):
+        return False
+    other = (equality.expression if side is equality.this else equality.this).unnest()
+    above = equality.parent
+    while isinstance(above, exp.And | exp.Paren):
+        above = above.parent
+    return (
+        isinstance(above, exp.Where)
+        and isinstance(other, exp.Column)
+        and other not in outer
+        and all(each in outer for each in side.find_all(exp.Column))
+    )
+
+
+def _is_repeatable(tables: exp.Expr, owner: exp.Expr) -> bool:
+    """Return whether reading `tables`, the FROM clause of `owner`, always gives the same values."""
+    ctes = [cte.this for cte in owner.root().find_all(exp.CTE)]
+    return not any(
+        is_volatile(part)
+        or any(
+            each.parent and not each.parent.args.get("order") for each in part.find_all(exp.Limit)
+        )
+        for part in (tables, *ctes)
+    )

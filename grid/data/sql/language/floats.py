@@ -1,0 +1,194 @@
+"""Rules that make floats compare as in DuckDB and PostgreSQL, wherever a query compares them.
+
+There, -0.0 equals 0.0, and all NaNs are equal and greater than any number. DataFusion often
+compares bits instead. A NaN has a sign bit, which is set in the result of 0/0 on most machines, so
+it may sort first and form a group of its own. DataFusion also skips the parts of a Parquet file
+whose statistics rule out a match, although statistics ignore NaN.
+
+Every float that is compared, sorted or grouped is therefore replaced with `nanvl(x, NaN) + 0`. This
+has one form of zero and one of NaN, and it hides the column from the statistics. Other floats are
+left alone, so arithmetic and sums cost nothing extra.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, operand
+from grid.data.sql.language.engine import is_a
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.tree import (
+    COMPARISONS,
+    MODIFIERS,
+    after_where,
+    in_aggregate,
+    is_aggregate,
+    is_constant,
+    own_nodes,
+    selects,
+    whole_call,
+)
+
+_COMPARING_FUNCTIONS = frozenset({"nullif", "greatest", "least", "min", "max"})
+_EXTREMES = {
+    "min": "CASE WHEN bool_and(isnan($1)) THEN $4 WHEN bool_and(nanvl($1, $2) = $2) THEN $2 "
+    "ELSE min(nanvl($1, $2)) END",
+    "max": "CASE WHEN bool_or(isnan($1)) THEN $4 WHEN bool_and($1 = $3) THEN $3 ELSE max($1) END",
+}
+"""The least and the greatest value of $1. The other parameters are infinity, -infinity and NaN."""
+
+
+def _is_float(node: exp.Expr) -> bool:
+    return is_a(node, "float32", "float64")
+
+
+def _constant(text: str, like: exp.Expr) -> exp.Expr:
+    """Return the number `text` with the type of the float `like`."""
+    return build(f"CAST($1 AS {'REAL' if is_a(like, 'float32') else 'DOUBLE'})", text)
+
+
+def _normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
+    """Replace each float among `nodes` with its normal form."""
+    # A plan that only chooses what to fetch from a database must show its filters plainly.
+    for node in list(nodes) if context.huge is not None else ():
+        if not is_constant(node) and not node.unnest().meta.get("is_normal") and _is_float(node):
+            zero, nan = _constant("0", node), _constant("NaN", node)
+            normal = operand(build("nanvl($1, $3) + $2", node.copy(), zero, nan))
+            normal.unnest().meta["is_normal"] = True
+            node.replace(normal)
+
+
+def _results(query: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield the expressions that compute the columns of `query`."""
+    for select in selects(query):
+        yield from (item.this for item in select.expressions if isinstance(item, exp.Alias))
+
+
+@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+def _comparison(node: exp.Expr, context: Context) -> None:
+    sides = list(node.iter_expressions())
+    last = sides[-1]
+    if isinstance(last, exp.Any | exp.All) or last.arg_key == "query":
+        sides[-1:] = _results(last.this)
+    _normalize(sides, context)
+
+
+@rule(exp.Case)
+def _case(node: exp.Expr, context: Context) -> None:
+    if node.this:
+        _normalize([node.this, *(branch.this for branch in node.args["ifs"])], context)
+
+
+@rule(exp.Anonymous, *MODIFIERS)
+def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
+    if isinstance(whole, exp.Window):
+        _normalize(whole.args.get("partition_by") or (), context)
+    node = whole.this if isinstance(whole, exp.Filter) else whole
+    if not isinstance(node, exp.Anonymous):
+        return None
+    if is_aggregate(node) and node.name.lower() in _EXTREMES and len(node.expressions) == 1:
+        return extreme(whole) if whole_call(node) is whole else None
+    if node.name.lower() in _COMPARING_FUNCTIONS:
+        _normalize(node.expressions, context)
+    return None
+
+
+def extreme(whole: exp.Expr) -> exp.Expr | None:
+    """Return the replacement for a call of min or max, or None if its argument is no float.
+
+    Within a group, DataFusion forgets the values before a NaN and the NaN itself. It also starts
+    from the greatest finite number, which it returns if there are only infinities.
+    """
+    node = whole.this if isinstance(whole, exp.Filter) else whole
+    (value,) = node.expressions
+    if not _is_float(value):
+        return None
+    constants = (_constant(text, value) for text in ("inf", "-inf", "NaN"))
+    result = build(_EXTREMES[node.name.lower()], value, *constants)
+    if whole is not node:
+        for each in list(filter(is_aggregate, own_nodes(result))):
+            each.replace(exp.Filter(this=each.copy(), expression=whole.expression.copy()))
+    return result
+
+
+@rule(exp.Distinct)
+def _distinct(node: exp.Expr, context: Context) -> None:
+    """Normalize the arguments of a call such as `count(DISTINCT x)`."""
+    _normalize(node.expressions, context)
+
+
+@rule(exp.Ordered)
+def _sort_key(node: exp.Expr, context: Context) -> None:
+    assert node.parent is not None
+    query = node.parent.parent
+    if isinstance(query, exp.Query):
+        if _is_distinct(query):
+            return
+        _normalize_key(node.this, query, context)
+    else:
+        _normalize([node.this], context)
+
+
+def _is_distinct(query: exp.Expr) -> bool:
+    """Return whether `query` compares its whole rows, to remove or to match duplicates."""
+    distinct = query.args.get("distinct")
+    return not distinct.args.get("on") if isinstance(distinct, exp.Distinct) else bool(distinct)
+
+
+def _normalize_key(key: exp.Expr, query: exp.Expr, context: Context) -> None:
+    """Normalize a key of ORDER BY or DISTINCT ON, which may be the position of a column."""
+    fields: list[Field] = query.meta.get("fields") or []
+    if key.is_int and 0 < key.to_py() <= len(fields):
+        column = fields[key.to_py() - 1].reference()
+        if _is_float(column):
+            key = key.replace(column)
+    _normalize([key], context)
+
+
+@rule(exp.Union, exp.Intersect, exp.Except)
+def _set_operation(node: exp.Expr, context: Context) -> None:
+    if _is_distinct(node):
+        _normalize(_results(node), context)
+
+
+@rule(exp.Select)
+def _groups(node: exp.Expr, context: Context) -> None:
+    """Normalize the keys of GROUP BY and DISTINCT, and the expressions that repeat them."""
+    keys = {key.unnest() for key in _group_keys(node) if _is_float(key)}
+    parts = list(after_where(node))
+    # A subquery can use a key only if that is a plain column.
+    for query in (each for part in parts for each in part.find_all(exp.Query)) if keys else ():
+        keys -= set(query.find_all(exp.Column))
+    repeats = [
+        each
+        for part in (parts if keys else ())
+        for each in own_nodes(part)
+        if each in keys and whole_call(each) is each
+        if not in_aggregate(each) or (each.parent and each.parent.name.lower() == "grouping")
+    ]
+    _normalize(reversed(repeats), context)
+    if _is_distinct(node):
+        _normalize(_results(node), context)
+    elif distinct := node.args.get("distinct"):
+        for key in list(distinct.args["on"].expressions):
+            _normalize_key(key, node, context)
+
+
+def _group_keys(select: exp.Expr) -> Iterator[exp.Expr]:
+    if not (group := select.args.get("group")):
+        return
+    items = [item.unalias() for item in select.expressions]
+    if group.args.get("all"):
+        kinds = (exp.Window, exp.Query)
+        for item in items:
+            if not any(is_aggregate(each) or isinstance(each, kinds) for each in own_nodes(item)):
+                yield item
+    lists = (exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple)
+    for key in group.walk(prune=lambda each: not isinstance(each, lists)):
+        if key.is_int:
+            yield from items[key.to_py() - 1 : key.to_py()]
+        elif not isinstance(key, lists):
+            yield key

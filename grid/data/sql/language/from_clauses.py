@@ -1,0 +1,165 @@
+"""Resolves the tables and joins of FROM clauses, as a part of the work of `names.py`.
+
+Each table gets a name that no enclosing query uses, and USING and NATURAL become ON. The columns
+that result are added to the query's `Scope`.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from sqlglot import exp
+
+from grid.data.sql import errors
+from grid.data.sql.language import parsing
+from grid.data.sql.language.dialect import identifier
+from grid.data.sql.language.scopes import Ctes, Field, Scope, matching, named
+
+if TYPE_CHECKING:
+    from grid.data.sql.language.names import Resolver
+
+
+class FromClauses:
+    """Resolves all FROM clauses of one statement. `resolver` handles the queries and expressions
+    within them.
+    """
+
+    def __init__(self, resolver: Resolver) -> None:
+        self._resolver = resolver
+        self._generated: list[str] = []
+        self._paths: set[str] = set()
+
+    def add(self, first: exp.Expr, joins: list[exp.Join], scope: Scope, ctes: Ctes) -> None:
+        """Add the columns of `first` and of the tables that are joined to it to `scope`."""
+        # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
+        # columns since the last comma.
+        start = len(scope.fields), len(scope.qualified)
+        self._relation(first, scope, ctes)
+        for join in joins:
+            middle = len(scope.fields), len(scope.qualified)
+            if not any(map(join.args.get, ("on", "using", "kind", "side", "method"))):
+                start = middle
+            self._relation(join.this, scope, ctes)
+            left, right = scope.fields[start[0] : middle[0]], scope.fields[middle[0] :]
+            left_all, right_all = (
+                scope.qualified[start[1] : middle[1]],
+                scope.qualified[middle[1] :],
+            )
+            for key in ("on", "match_condition"):
+                if condition := join.args.get(key):
+                    self._resolver.expression(condition, scope, ctes)
+            keys = self._keys(join, left, right) if scope.is_known else {}
+            if join.kind in ("SEMI", "ANTI"):
+                is_right = join.side == "RIGHT"
+                join.set("side", join.side or "LEFT")
+                scope.fields[start[0] :] = right if is_right else left
+                scope.qualified[start[1] :] = right_all if is_right else left_all
+                continue
+            for side, padded in (("LEFT", right + right_all), ("RIGHT", left + left_all)):
+                for each in padded if join.side in (side, "FULL") else ():
+                    each.is_padded = True
+            merged = {
+                one: Field(one.name, [one, other], is_key=True) if join.side == "FULL" else other
+                for one, other in keys.items()
+                if join.side in ("RIGHT", "FULL")
+            }
+            scope.fields[start[0] :] = [
+                *(merged.get(each, each) for each in left),
+                *(each for each in right if each not in keys.values()),
+            ]
+
+    def _keys(self, join: exp.Join, left: list[Field], right: list[Field]) -> dict[Field, Field]:
+        """Replace USING or NATURAL with ON. Return the pairs of columns that must be equal."""
+        words = join.args.get("using") or []
+        if join.method == "NATURAL":
+            words = [identifier(each.name) for each in left if named(each.name, right)]
+            if not words:
+                raise self._resolver.error(
+                    "the tables of NATURAL JOIN have no column in common", join
+                )
+            join.set("method", None)
+        keys = {
+            self._resolver.one(named(word.name, left), word, left): self._resolver.one(
+                named(word.name, right), word, right
+            )
+            for word in words
+        }
+        if keys:
+            equal = (exp.EQ(this=a.reference(), expression=b.reference()) for a, b in keys.items())
+            join.set("using", None)
+            join.set("on", exp.and_(*equal, copy=False))
+        return keys
+
+    def _relation(self, node: exp.Expr, scope: Scope, ctes: Ctes) -> None:
+        """Add the columns of one item of FROM to `scope`."""
+        if joins := node.args.pop("joins", None):
+            # These joins are in brackets, or nested as in `a JOIN b JOIN c ON … ON …`.
+            self.add(node, joins, scope, ctes)
+            node.set("joins", joins)
+            return
+        inner = node.this if isinstance(node, exp.Subquery) else None
+        if inner and not isinstance(inner, exp.Select) and inner.args.get("joins"):
+            self._relation(inner, scope, ctes)
+            return
+        names = [node.alias] if node.alias else []
+        if isinstance(node, exp.Table) and (found := self._table(node, ctes)):
+            fields, names = found[0], names or found[1]
+        elif isinstance(node, exp.Subquery) and not isinstance(node.this, exp.Table):
+            fields = self._resolver.query(node, scope.outer, ctes)
+        elif isinstance(node, exp.Lateral) and isinstance(node.this, exp.Subquery):
+            fields = self._resolver.query(node.this, scope, ctes)
+        else:
+            self._resolver.expression(node, Scope(scope), ctes)
+            alone = node.copy()
+            alone.parent = node.parent
+            fields, names = self._resolver.ask(alone, ctes), names or [node.name] * bool(node.name)
+        if (fields := self._resolver.renamed(node, fields)) is None:
+            scope.is_known = False
+            return
+        name = names[0] if names else ""
+        if not name or any(each.table == name for at in scope.chain() for each in at.qualified):
+            name = f"_table{len(self._generated) + 1}"
+            self._generated.append(name)
+        columns = node.args["alias"].columns if node.args.get("alias") else None
+        node.set("alias", exp.TableAlias(this=identifier(name), columns=columns))
+        for each in fields:
+            # The columns of a subquery without a name can still be named with their own tables.
+            source = each.item.this.meta.get("field") if each.item else None
+            qualifiers = tuple(names) or ("", *(source.qualifiers if source else ()))
+            scope.fields.append(
+                Field(each.name, [each], table=name, relation=node, qualifiers=qualifiers)
+            )
+            scope.qualified.append(scope.fields[-1])
+
+    def _table(self, node: exp.Table, ctes: Ctes) -> tuple[list[Field] | None, list[str]] | None:
+        """Return the columns and the names of a table, or None if only DataFusion knows it."""
+        source = parsing.source_of(node, self._resolver.text)
+        if not source and not isinstance(node.this, exp.Identifier):
+            return None
+        if node.db.lower() == "information_schema":
+            for part in node.parts:
+                part.set("this", part.name.lower())
+            return None
+        name = source.key if source else node.name
+        if found := matching(name, reversed(ctes), lambda cte: cte.node.alias):
+            node.set("this", identifier(found[0].node.alias))
+            return found[0].fields, [node.name]
+        if not (keys := matching(name, self._resolver.tables)) or node.db.lower() not in (
+            "",
+            "public",
+        ):
+            raise self._resolver.error(
+                errors.no_table(".".join(part.name for part in node.parts)), node.parts[0]
+            )
+        node.set("this", identifier(keys[0]))
+        # As in DuckDB, the table 'data/sales.csv' can also be called `sales`.
+        path = source.paths[0] if source else keys[0]
+        self._paths.add(path)
+        return self._resolver.tables[keys[0]], [path, path.rpartition("/")[2].partition(".")[0]]
+
+    def tidied(self, name: str) -> str:
+        """Remove the names of tables from the name of a column, as in `sum(sales.csv.price)`."""
+        for table in [*self._generated, *(self._paths if re.search(r"[( \[]", name) else ())]:
+            name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
+        return name

@@ -1,0 +1,197 @@
+"""Rules for EXISTS, IN, ANY and ALL over a subquery.
+
+DataFusion turns each of these tests into a join. It can do so only in a condition such as WHERE,
+and some of its joins lose the difference between false and null. It is more reliable with a
+subquery that is used as a value, so the other cases are rewritten into such subqueries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from sqlglot import exp
+
+from grid.data.sql.language import floats
+from grid.data.sql.language.correlation import decorrelate
+from grid.data.sql.language.dialect import build, identifier, operand
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.tree import (
+    in_aggregate,
+    is_constant,
+    is_correlated,
+    is_total,
+    is_volatile,
+)
+
+_OPPOSITES: dict[type[exp.Expr], type[exp.Expr]] = {
+    exp.EQ: exp.NEQ,
+    exp.LT: exp.GTE,
+    exp.GT: exp.LTE,
+}
+_OPPOSITES |= {other: one for one, other in _OPPOSITES.items()}
+
+
+def _row_sources(query: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield `query` and the queries whose rows it reads, but not those that it uses as values."""
+    yield query
+    for node in query.iter_expressions():
+        if isinstance(node, exp.From | exp.Join | exp.Query) and node.arg_key != "on":
+            yield from _row_sources(node)
+
+
+@rule(exp.Exists, exp.In, exp.Any, exp.All)
+def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Correct EXISTS and IN over a correlated aggregate, such as `SELECT count(*) … WHERE k = t.k`.
+
+    Such a subquery returns a row even if no row matches, but DataFusion turns it into a join that
+    loses this row. It does get the subquery right when that is used as a single value.
+    """
+    subquery = node.args.get("query") if isinstance(node, exp.In) else node.this
+    if not isinstance(subquery, exp.Query):
+        return None
+    query = subquery.unnest()
+    totals = [each for each in _row_sources(query) if is_total(each) and is_correlated(each)]
+    if not totals:
+        return None
+    if totals[0] is not query or any(map(query.args.get, ("having", "limit", "offset", "qualify"))):
+        raise context.error(
+            "a correlated aggregate without GROUP BY is not supported in this subquery. "
+            "Use it as a value, as in (SELECT count(*) …) = 0",
+            totals[0],
+        )
+    if isinstance(node, exp.Exists):
+        return exp.true()
+    decorrelate(query, node)
+    value = exp.Subquery(this=query)
+    return build("$1 = $2", node.this, value) if isinstance(node, exp.In) else value
+
+
+@rule(exp.In)
+def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Write `= ANY` for `IN (subquery)` where it matters whether the result is null or false.
+
+    DataFusion's IN never yields null, except for a plain `NOT IN` among the conditions of WHERE.
+    `= ANY` is slower, but handles nulls correctly.
+    """
+    query = node.args.get("query")
+    if query is None or isinstance(node.this, exp.Tuple):
+        return None
+    if not _is_condition(node):
+        return _any(node, exp.EQ, query)
+    above = list(_above(node))
+    if all(isinstance(each, exp.And | exp.Or) for each in above):
+        return None
+    is_plain = isinstance(above[0], exp.Not) and all(
+        isinstance(each, exp.And) for each in above[1:]
+    )
+    if is_plain and not is_correlated(query) and not is_constant(node.this):
+        return None
+    return exp.EQ(this=node.this, expression=exp.Any(this=query))
+
+
+def _above(node: exp.Expr) -> Iterator[exp.Expr]:
+    """Yield the operators between `node` and the clause that uses it as a condition."""
+    while node.parent and not isinstance(
+        node.parent, exp.Where | exp.Having | exp.Qualify | exp.Join | exp.Query
+    ):
+        node = node.parent
+        if not isinstance(node, exp.Paren):
+            yield node
+
+
+def _is_condition(node: exp.Expr) -> bool:
+    """Return whether `node` is part of a condition in which DataFusion can test a subquery."""
+    clause = node.find_ancestor(exp.Where, exp.Having, exp.Qualify, exp.Join, exp.Query, exp.Window)
+    if in_aggregate(node) or isinstance(clause, exp.Query | exp.Window):
+        return False
+    return not isinstance(clause, exp.Join) or not (clause.side or clause.kind in ("SEMI", "ANTI"))
+
+
+@rule(exp.Exists)
+def _exists(node: exp.Expr, context: Context) -> exp.Expr | None:
+    return None if _is_condition(node) else build("$1 > 0", _total(node, node.this, "count(*)"))
+
+
+@rule(*_OPPOSITES)
+def _quantified(node: exp.Expr, context: Context) -> exp.Expr | None:
+    right = node.expression
+    if not isinstance(right, exp.Any | exp.All) or not isinstance(right.this, exp.Query):
+        return None
+    if _is_condition(node) or isinstance(node.this, exp.Tuple):
+        return None
+    if isinstance(right, exp.Any):
+        return _any(node, type(node), right.this)
+    opposite = _any(node, _OPPOSITES[type(node)], right.this)
+    return opposite and build("NOT $1", opposite)
+
+
+def _any(test: exp.Expr, sign: type[exp.Expr], query: exp.Expr) -> exp.Expr | None:
+    """Return `left sign ANY (query)`, where `left` is the left operand of `test`.
+
+    The result evaluates `left` and `query` several times. Return None if that is not possible.
+    """
+    left = test.this
+    if len(query.unnest().meta.get("fields") or ()) != 1 or is_volatile(test):
+        return None
+
+    def beyond(bound: str) -> exp.Expr:
+        return sign(this=operand(left.copy()), expression=_total(test, query, bound))
+
+    if sign is exp.EQ:
+        is_true = build("$1 > 0", _total(test, query, "count(*)", equal_to=left))
+    elif sign is exp.NEQ:
+        is_true = build("$1 OR $2", beyond("min($1)"), beyond("max($1)"))
+    else:
+        is_true = beyond("max($1)" if sign in (exp.LT, exp.LTE) else "min($1)")
+    rows, nulls = (_total(test, query, each) for each in ("count(*)", "count(*) - count($1)"))
+    is_false = build("$1 = 0 OR ($2 IS NOT NULL AND $3 = 0)", rows, left.copy(), nulls)
+    return build("CASE WHEN $1 THEN true WHEN $2 THEN false END", is_true, is_false)
+
+
+def _total(
+    test: exp.Expr, query: exp.Expr, template: str, equal_to: exp.Expr | None = None
+) -> exp.Subquery:
+    """Return a subquery that aggregates the rows of `query`, which is an operand of `test`.
+
+    In the `template` of the aggregate, $1 is the first column. If `equal_to` is given, only the
+    rows in which the column has that value are included.
+    """
+    select = query.unnest().copy()
+    if (
+        isinstance(select, exp.Select)
+        and not select.args.get("limit")
+        and select.args.get("distinct") == exp.Distinct()
+    ):
+        select.set("distinct", None)
+    clauses = {key for key, value in select.args.items() if value}
+    is_plain = isinstance(select, exp.Select) and clauses <= {
+        "expressions",
+        "from_",
+        "joins",
+        "where",
+    }
+    if is_plain and not (is_total(select) or select.find(exp.Window) or _unnests(select)):
+        # DataFusion can't handle a correlated condition within a subquery of FROM.
+        value = select.expressions[0].unalias()
+    else:
+        first = (select.meta.get("fields") or [Field("")])[0]
+        value = Field(first.name, [first], table="_values").reference()
+        rows = exp.Subquery(this=select, alias=exp.TableAlias(this=identifier("_values")))
+        select = exp.Select(from_=exp.From(this=rows))
+    assert isinstance(select, exp.Select)
+    total = build(template, value.copy())
+    is_extreme = total.name in ("min", "max")
+    select.set("expressions", [(is_extreme and floats.extreme(total)) or total])
+    if equal_to:
+        select.where(build("$1 = $2", value, equal_to.copy()), copy=False)
+    decorrelate(select, test)
+    return exp.Subquery(this=select)
+
+
+def _unnests(select: exp.Expr) -> bool:
+    return any(
+        isinstance(each, exp.Unnest | exp.Explode) or each.name.lower() == "unnest"
+        for item in select.expressions
+        for each in item.walk()
+    )
