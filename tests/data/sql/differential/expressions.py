@@ -1,0 +1,177 @@
+"""Makes random expressions of a given kind, such as "int" or "text", from templates.
+
+In a template, `{int}` stands for an expression of that kind, and `{int!r}` for a literal. `{T}` is
+the kind of the whole expression, and `{U}` is any one kind. `{op}` is a comparison operator, and
+`{no}` is NOT or nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from random import Random
+
+from tests.data.sql.differential import tables
+
+KINDS = ("int",) * 5 + ("text", "text", "float", "float", "wide", "decimal", "date", "bool")
+"""The kinds of expression, each as often as it should be chosen."""
+LITERALS = {
+    "int": ("0", "1", "1", "2", "3", "5", "-1"),
+    "wide": ("1", "-1", "127", "255", "-32768", "2147483647", "9223372036854775807"),
+    "float": ("0e0", "5e-1", "1e0", "-15e-1", "2e0"),
+    "decimal": tuple(f"CAST({each} AS DECIMAL(6, 2))" for each in ("0.07", "1.1", "-2.5")),
+    "text": tuple(f"'{each}'" for each in tables.TEXTS),
+    "date": tuple(f"DATE '{each}'" for each in tables.DATES),
+    "bool": ("true", "false"),
+}
+WORDS = {"op": ("=", "=", "<>", "<", "<=", ">", ">="), "no": ("", "NOT ")}
+GENERIC = (
+    "coalesce({T}, {T})",
+    "nullif({T}, {T})",
+    "CASE WHEN {bool} THEN {T} END",
+    "CASE WHEN {bool} THEN {T} ELSE {T} END",
+    "CASE {U} WHEN {U} THEN {T} WHEN {U!r} THEN NULL ELSE {T} END",
+    "greatest({T}, {T})",
+    "least({T}, {T})",
+)
+SCALARS = {
+    "int": (
+        "({int} + {int})",
+        "({int} - {int})",
+        "({int} * {int})",
+        "({int} - {int} * {int} + {int})",
+        "({int} / nullif({int}, 0))",
+        "({int} // 2)",
+        "({int} % 3)",
+        "(- {int})",
+        "abs({int})",
+        "length({text})",
+        "strpos({text}, {text})",
+        "CAST({bool} AS INTEGER)",
+        "try_cast({text} AS INTEGER)",
+        "extract(month FROM {date})",
+        "({date} - {date})",
+    ),
+    "wide": (
+        "({wide} + {wide})",
+        "({wide} - {int})",
+        "({int} - {wide})",
+        "({wide} * {int})",
+        "({wide} * {wide})",
+        "({wide} / nullif({int}, 0))",
+        "({wide} % nullif({int}, 0))",
+        "(- {wide})",
+        "abs({wide})",
+        "coalesce({wide}, {int})",
+    ),
+    "float": (
+        "({float} + {float})",
+        "({float} - {int})",
+        "({float} * {float})",
+        "({float} * {int})",
+        "({float} / 2)",
+        "(- {float})",
+        "abs({float})",
+        "floor({float})",
+        "round({float})",
+        "CAST({int} AS DOUBLE)",
+    ),
+    "decimal": (
+        "({decimal} + {decimal})",
+        "({decimal} - {int})",
+        "({decimal} * {int})",
+        "(- {decimal})",
+        "abs({decimal})",
+        "round({decimal}, 1)",
+        "ceil({decimal})",
+    ),
+    "text": (
+        "({text} || {text})",
+        "concat({text}, {int})",
+        "upper({text})",
+        "trim({text})",
+        "substr({text}, 2)",
+        "left({text}, 1)",
+        "replace({text}, 'a', {text})",
+        "CAST({int} AS VARCHAR)",
+        "CAST({date} AS VARCHAR)",
+    ),
+    "date": (
+        "({date} + 30)",
+        "CAST({date} + INTERVAL 1 MONTH AS DATE)",
+        "CAST(date_trunc('month', {date}) AS DATE)",
+    ),
+    "bool": (
+        *["({U} {op} {U})", "({U} {op} {U!r})"] * 4,
+        *["({bool} AND {bool})", "({bool} OR {bool})", "(NOT {bool})"] * 2,
+        "({bool} OR {bool} AND NOT {bool})",
+        "({int} {op} {wide})",
+        "({int} {op} {float})",
+        "({int} {op} {decimal})",
+        "({int} {op} 1.5)",
+        "({decimal} {op} 1.1)",
+        "({date} {op} '2024-01-01')",
+        "({U} IS {no}NULL)",
+        "({U} IS {no}DISTINCT FROM {U})",
+        "({bool} IS {no}TRUE)",
+        "({U} {no}BETWEEN {U} AND {U!r})",
+        "({U} {no}IN ({U!r}, {U}))",
+        "({U} {no}IN ({U!r}, {U!r}, {U!r}, {U!r}))",
+        "({U} {no}IN ({U!r}, NULL))",
+        "({text} {no}LIKE 'a%')",
+        "({text} {no}LIKE '%')",
+        "({text} {no}ILIKE '_b')",
+    ),
+}
+_ANY_AGGREGATE = ("min({T})", "max({T})")
+_SUMS = ("sum({T})", "sum({T})", "sum(DISTINCT {T})", "sum({T}) FILTER (WHERE {bool})")
+AGGREGATES = {
+    "int": (
+        *_ANY_AGGREGATE,
+        *_SUMS,
+        "count(*)",
+        "count(*)",
+        "count({U})",
+        "count(DISTINCT {U})",
+        "count(*) FILTER (WHERE {bool})",
+    ),
+    "wide": (*_ANY_AGGREGATE, *_SUMS),
+    "float": (*_ANY_AGGREGATE, *_SUMS, "avg({int})", "avg({float})"),
+    "decimal": (*_ANY_AGGREGATE, *_SUMS),
+    "text": _ANY_AGGREGATE,
+    "date": _ANY_AGGREGATE,
+    "bool": ("bool_and({bool})", "bool_or({bool})"),
+}
+Leaf = Callable[[str], str]
+"""A function that returns an operand of the given kind, such as a column."""
+
+
+def literal(random: Random, kind: str) -> str:
+    return random.choice(LITERALS[kind])
+
+
+def expression(random: Random, kind: str, leaf: Leaf, depth: int) -> str:
+    """Return an expression of at most `depth` levels above its leaves."""
+    if depth <= 0 or random.random() < (0.1 if kind == "bool" else 0.45):
+        return leaf(kind)
+    template = random.choice(GENERIC if random.random() < 0.15 else SCALARS[kind])
+    return filled(random, template, kind, lambda each: expression(random, each, leaf, depth - 1))
+
+
+def aggregate(random: Random, kind: str, leaf: Leaf, suffix: str = "") -> str:
+    """Return a call of an aggregate function, followed by `suffix`."""
+    call = filled(random, random.choice(AGGREGATES[kind]), kind, leaf) + suffix
+    # An average is rounded, so a later sum of such would depend on the order of the rows.
+    return f"floor({call} * 64)" if call.startswith("avg") else call
+
+
+def filled(random: Random, template: str, kind: str, leaf: Leaf) -> str:
+    kinds = {"T": kind, "U": random.choice(KINDS)}
+
+    def part(found: re.Match[str]) -> str:
+        name = kinds.get(found[1], found[1])
+        if name in WORDS:
+            return random.choice(WORDS[name])
+        return literal(random, name) if found[2] else leaf(name)
+
+    return re.sub(r"\{(\w+)(!r)?\}", part, template)
