@@ -47,7 +47,10 @@ def no_table(name: str) -> str:
 
 def no_column(name: str, word: str, columns: list[str]) -> str:
     """Return the message for the unknown column `name`, whose last part is `word`."""
-    return f"no column is named {name}{_advice(word, [*filter(None, dict.fromkeys(columns))])}"
+    advice = _advice(word, [*filter(None, dict.fromkeys(columns))])
+    if name == f'"{word}"':
+        advice += f"{'' if advice.endswith('?') else '.'} For text, write '{word}'"
+    return f"no column is named {name}{advice}"
 
 
 def _advice(word: str, columns: list[str]) -> str:
@@ -55,6 +58,8 @@ def _advice(word: str, columns: list[str]) -> str:
     spelled = {column.lower(): column for column in columns}
     if close := difflib.get_close_matches(word.lower(), spelled, 1):
         return f". Did you mean {spelled[close[0]]}?"
+    if word.lower() == "filename":
+        return ". To add it, write read_csv(PATH, filename = true), or read_parquet likewise"
     return (
         f". There are: {', '.join(columns[:COLUMNS_SHOWN])}{', …' * (len(columns) > COLUMNS_SHOWN)}"
         if columns

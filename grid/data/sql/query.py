@@ -155,7 +155,7 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str,
     databases.
     """
     _check_installed()
-    _check_supported(text)
+    _check_supported(text, given)
     need(TABLES)
     return gather(text, given, read)
 
@@ -179,14 +179,20 @@ def _check_installed() -> None:
         )
 
 
-def _check_supported(text: str) -> None:
+def _check_supported(text: str, given: Mapping[str, Any]) -> None:
     """Raise SqlError for a statement that is no query."""
     if is_parsed(text):
         return
     words = [token.key for token in tokens(text)]
-    if words[:2] == ["show", "tables"]:
+    if words[:2] == ["show", "tables"] and not given:
         raise SqlError(
-            "SHOW TABLES is not supported: any file is a table. Try: grid ls, or grid view"
+            "SHOW TABLES lists the tables that are given with --table, and there are none. "
+            "Any file is a table. Try: grid ls, or grid view"
+        )
+    if words[:1] == ["summarize"]:
+        raise SqlError(
+            "SUMMARIZE is not supported. Use DESCRIBE for the types of the columns, "
+            "and min, max, avg and count for their values"
         )
     if words[:1] in (["copy"], ["create"], ["insert"]):
         raise SqlError(

@@ -170,4 +170,5 @@ def rows(text: str) -> int | None:
         return None
     table, limit = tree.args["from_"].this, tree.args["limit"].expression
     is_plain = tree.expressions == [exp.Star()] and isinstance(table, exp.Table)
+    is_plain = is_plain and not table.args.get("sample") and not table.args.get("pivots")
     return int(limit.name) if is_plain and limit and limit.is_int else None

@@ -8,6 +8,7 @@ dump. Where possible, the result underlines the word of the user's query that is
 
 from __future__ import annotations
 
+import ast
 import re
 
 from grid.data.sql import errors
@@ -38,6 +39,8 @@ _TYPES = {
 """Maps Arrow's names of types, as regular expressions, to the names that SQL has for them."""
 _DUMP = re.compile(r"\s*(?:\b\w+[(\[]+)*\b\w+ \{ |\b[A-Z]\w+\(\[?[A-Z]\w+\(")
 """Matches the start of a Rust value in its debug format, such as `Some(Ident { value: …`."""
+_OWN_ERROR = re.compile(r"""value: SqlError\((('|")(?:\\.|(?!\2)[^\\])*\2)\), traceback""")
+"""Matches a SqlError from a function in `language/udfs.py`. The group is its message's `repr`."""
 _REWORDINGS = (
     (
         r"Function '(?P<word>\w+)' (?:requires|expects) .*? but received String",
@@ -100,6 +103,20 @@ _REWORDINGS = (
         "only queries are supported, and no statement that changes tables or settings. "
         "To save a result, use -o FILE (in a script: result.write(FILE))",
     ),
+    (
+        r"Conflicting ordering requirements in aggregate",
+        "these aggregates can't have different ORDER BY clauses in one SELECT. "
+        "Compute them in separate subqueries, and join those",
+    ),
+    (
+        r"Aggregate ORDER BY is not implemented for window",
+        "a call with OVER can't have ORDER BY among its arguments. Move that into OVER (…)",
+    ),
+    (
+        r"`retract_batch` is not implemented",
+        "this aggregate needs a window that starts at UNBOUNDED PRECEDING. "
+        "For other windows, apply a list function to array_agg(x) OVER (…)",
+    ),
     (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
 )
 """Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""
@@ -107,6 +124,8 @@ _REWORDINGS = (
 
 def explained(error: BaseException, text: str) -> SqlError:
     """Turn an exception that DataFusion raised for the query `text` into a readable SqlError."""
+    if found := _OWN_ERROR.search(str(error)):
+        return SqlError(ast.literal_eval(found[1]))
     said = " ".join(_PREFIXES.sub("", str(error)).partition("Candidate functions:")[0].split())
     if found := re.match(
         r'(?:Parser|Tokenizer)Error\("(.*?)(?: at Line: (\d+), Column: (\d+))?"\)', said
@@ -199,7 +218,7 @@ def is_in_data(error: BaseException) -> bool:
     return bool(
         re.search(
             r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error"
-            r"|regex parse error|Error parsing|Unsupported date_trunc",
+            r"|regex parse error|Error parsing|Unsupported date_trunc|value: SqlError\(",
             str(error),
         )
     )

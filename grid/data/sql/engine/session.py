@@ -16,7 +16,7 @@ from grid.data.sql import text
 from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes
 from grid.data.sql.errors import SqlError
-from grid.data.sql.language import PARSER_SETTINGS
+from grid.data.sql.language import PARSER_SETTINGS, udfs
 from grid.data.sql.table import Table
 
 SETTINGS = {
@@ -88,7 +88,9 @@ def open_session(
     runtime = (
         runtime.with_fair_spill_pool(pool) if frugal else runtime.with_greedy_memory_pool(pool)
     )
-    return SessionContext(config.with_information_schema(True), runtime)
+    session = SessionContext(config.with_information_schema(True), runtime)
+    udfs.register(session)
+    return session
 
 
 def configure(session: Any, settings: Mapping[str, object]) -> None:

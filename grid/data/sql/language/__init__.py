@@ -5,11 +5,12 @@ names as case-sensitive, and answers a few valid queries wrongly. `translate.py`
 query through these steps, and is the place to start reading:
 
 1. `parsing.py` turns the text into a syntax tree, with the sqlglot dialect in `dialect.py`.
+   `syntax.py` rewrites the clauses that DataFusion lacks, such as PIVOT.
 2. `names.py` and `from_clauses.py` decide which table and column each name refers to, with the help
    of `scopes.py`.
 3. Rules replace parts of the tree. `rules.py` applies them, and a rule learns the type of an
    expression from `engine.py`.
-   - `functions/` supplies the functions that DataFusion lacks.
+   - `functions/` supplies the functions that DataFusion lacks. A few run in Python, in `udfs.py`.
    - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
    - `workarounds.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.

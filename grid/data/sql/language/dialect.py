@@ -62,6 +62,19 @@ class Reader(DuckDBParser):
             node.meta["text"] = self.sql[first.start : self._prev.end + 1]
         return node
 
+    def _parse_limit(
+        self, this: exp.Expr | None = None, top: bool = False, skip_limit_token: bool = False
+    ) -> exp.Expr | None:
+        # TOP is a keyword only before a number, so that a column can have that name.
+        if top and self._next.token_type == TokenType.NUMBER and self._match_text_seq("TOP"):
+            skip_limit_token = True
+        return super()._parse_limit(this, top, skip_limit_token)
+
+    def _parse_simplified_pivot(self, is_unpivot: bool | None = None) -> Any:
+        # As part of a SELECT, `PIVOT t ON …` can be followed by ORDER BY and LIMIT.
+        pivot = exp.Subquery(this=super()._parse_simplified_pivot(is_unpivot))
+        return self._parse_query_modifiers(exp.select("*").from_(pivot, copy=False))
+
     def _warn_unsupported(self) -> None:
         """Don't log statements that sqlglot doesn't know. DataFusion gets them unchanged."""
 

@@ -16,7 +16,7 @@ from typing import Any
 from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
-from grid.data.sql.language import PARSER_SETTINGS
+from grid.data.sql.language import PARSER_SETTINGS, udfs
 from grid.data.sql.language.dialect import Writer, build, write
 from grid.data.sql.language.scopes import Field
 
@@ -124,11 +124,13 @@ def _planned(query: str, kinds: tuple[Any, ...]) -> Any:
 def _session() -> Any:
     from datafusion import SessionConfig, SessionContext
 
-    return SessionContext(
+    session = SessionContext(
         SessionConfig(
             {f"datafusion.{key}": str(value).lower() for key, value in PARSER_SETTINGS.items()}
         )
     )
+    udfs.register(session)
+    return session
 
 
 @functools.cache
@@ -147,13 +149,15 @@ def is_a(node: exp.Expr, *families: str) -> bool:
     """Return whether the type of `node` belongs to one of the `families`.
 
     A family is the rest of a name in `pyarrow.types`, such as "integer" for `is_integer`. In
-    addition, "text" stands for all string types, and "number" for all numeric types.
+    addition, "text" stands for all string types, "number" for all numeric types, and "any_list"
+    for all list types.
     """
     import pyarrow as pa
 
     kind = type_of(node)
     groups = {
         "text": ("string", "large_string", "string_view"),
+        "any_list": ("list", "large_list", "fixed_size_list"),
         "number": ("integer", "floating", "decimal"),
     }
     return kind is not None and any(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any
 
+from sqlglot import exp
 from sqlglot.errors import UnsupportedError
 
 from grid.data.sql.errors import SqlError
@@ -25,6 +26,7 @@ from grid.data.sql.language import (  # noqa: F401
 from grid.data.sql.language.dialect import write
 from grid.data.sql.language.engine import Engine
 from grid.data.sql.language.names import Resolver
+from grid.data.sql.language.syntax import rewritten
 
 
 def translate(
@@ -37,11 +39,16 @@ def translate(
     SqlError if a name is unknown, or if DataFusion would answer the query wrongly.
     """
     statement = parsing.parse(text)
+    if statement is None and [each.text.lower() for each in parsing.tokens(text)[:2]] == [
+        "show",
+        "tables",
+    ]:
+        return f"SELECT unnest({write(exp.convert(sorted(tables)))}) AS name"
     if statement is None:
         return text
-    tree = statement.tree.copy()
     try:
         with parsing.deep_recursion():
+            tree = rewritten(statement.tree.copy(), text)
             Resolver(text, tables, Engine(plan)).query(tree, None, ())
             return statement.prefix + write(rules.applied(tree, rules.Context(text, huge)))
     except UnsupportedError as error:

@@ -13,8 +13,6 @@ VOLATILE = frozenset({"random", "rand", "uuid"})
 MODIFIERS = (exp.Filter, exp.WithinGroup, exp.IgnoreNulls, exp.RespectNulls, exp.Window)
 """The nodes that sqlglot wraps around a call for the clauses that follow it, such as OVER."""
 COMPARISONS = (exp.EQ, exp.NEQ, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between, exp.In)
-ADDED_AGGREGATES: set[str] = set()
-"""The names of the aggregate functions that `functions/` adds to those of DataFusion."""
 
 
 def own_nodes(root: exp.Expr) -> Iterator[exp.Expr]:
@@ -31,11 +29,25 @@ def whole_call(node: exp.Expr) -> exp.Expr:
     return node
 
 
+def with_filter(call: exp.Expr, condition: exp.Expr) -> None:
+    """Add `condition` to the FILTER of the aggregate `call`, which must have a parent."""
+    call = call.parent if isinstance(call.parent, exp.WithinGroup) else call
+    if isinstance(call.parent, exp.Filter):
+        where = call.parent.expression
+        where.set("this", exp.and_(where.this, condition, copy=False))
+    else:
+        call.replace(outer := exp.Filter(expression=exp.Where(this=condition)))
+        outer.set("this", call)
+
+
 def is_aggregate(node: exp.Expr) -> bool:
-    """Return whether `node` is a call that combines the rows of a group."""
+    """Return whether `node` is a call that combines the rows of a group.
+
+    `syntax.py` marks the calls of the aggregates that `functions/` adds to those of DataFusion.
+    """
     return (
         isinstance(node, exp.Anonymous)
-        and (node.name.lower() in builtin_aggregates() or node.name.lower() in ADDED_AGGREGATES)
+        and (node.name.lower() in builtin_aggregates() or "is_aggregate" in node.meta)
         and not isinstance(whole_call(node), exp.Window)
     )
 

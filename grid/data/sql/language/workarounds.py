@@ -18,11 +18,6 @@ from grid.data.sql.language.tree import (
 )
 
 
-@rule(exp.TableSample)
-def _sample(node: exp.Expr, context: Context) -> None:
-    raise context.error("TABLESAMPLE is not supported. Write WHERE random() < 0.1", node)
-
-
 @rule(exp.Except, exp.Intersect)
 def _with_duplicates(node: exp.Expr, context: Context) -> None:
     if not node.args.get("distinct"):

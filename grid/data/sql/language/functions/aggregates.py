@@ -1,14 +1,35 @@
-"""Translates aggregate functions."""
+"""Translates aggregate functions.
+
+Each one becomes an aggregate of DataFusion, or an expression of such. It can therefore be divided
+among tasks.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from fractions import Fraction
+
 from sqlglot import exp
 
+from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, is_a
-from grid.data.sql.language.functions.calls import Call, function
+from grid.data.sql.language.functions.calls import Call, aggregate
+from grid.data.sql.language.tree import MODIFIERS, with_filter
+
+DENOMINATOR_MAX = 10**9
+"""The precision of a percentile's fraction. Multiplied by a list's length, it fits into 64 bits."""
+_RENAMED = {
+    "arbitrary": "first_value",
+    "every": "bool_and",
+    "first": "first_value",
+    "last": "last_value",
+    "list": "array_agg",
+    "std": "stddev",
+    "variance": "var_samp",
+}
 
 
-@function("sum")
+@aggregate("sum")
 def _sum(call: Call) -> exp.Expr | None:
     """Sum integers as decimals, because DataFusion's sum of integers wraps around.
 
@@ -28,10 +49,163 @@ def _sum(call: Call) -> exp.Expr | None:
     return None if is_huge else cast(call.whole, kind)
 
 
-@function("avg")
+@aggregate("avg")
 def _avg(call: Call) -> exp.Expr | None:
     """Give a type to a column of nothing but nulls, which DataFusion can't average by groups."""
     for value in call.arguments:
         if is_a(value, "null"):
             value.replace(cast(value.copy(), "DOUBLE"))
     return None
+
+
+def _like(
+    call: Call,
+    name: str,
+    *arguments: exp.Expr,
+    where: exp.Expr | None = None,
+    order: list[exp.Expr] | None = None,
+    is_distinct: bool = False,
+) -> exp.Expr:
+    """Return a call of DataFusion's aggregate `name`, with the clauses that `call` has.
+
+    `where` is added to the call's FILTER, and `order` replaces its ORDER BY or WITHIN GROUP.
+    """
+    items = [each.copy() for each in arguments]
+    if is_distinct or call.is_distinct:
+        items = [exp.Distinct(expressions=items)]
+    if keys := call.order if order is None else order:
+        items[-1] = exp.Order(this=items[-1], expressions=[key.copy() for key in keys])
+    holder = exp.Paren(this=call.whole.copy())
+    old = holder.this
+    while isinstance(old, MODIFIERS) and not isinstance(old, exp.WithinGroup):
+        old = old.this
+    old.replace(new := exp.Anonymous(this=name, expressions=items))
+    if where:
+        with_filter(new, where)
+    result: exp.Expr = holder.this.pop()
+    return result
+
+
+def _present(*values: exp.Expr) -> exp.Expr:
+    """Return the condition that none of `values` is null."""
+    return exp.and_(*(build("$1 IS NOT NULL", each.copy()) for each in values))
+
+
+@aggregate(*_RENAMED)
+def _renamed(call: Call) -> exp.Expr | None:
+    if call.name in ("first", "last") and len(call.arguments) == 2:
+        raise call.error(f"{call.name} takes 1 argument. Write {call.name}(x IGNORE NULLS)")
+    return _like(call, _RENAMED[call.name], *call.counted(1))
+
+
+@aggregate("count_if", "countif")
+def _count_if(call: Call) -> exp.Expr | None:
+    (test,) = call.counted(1)
+    return _like(call, "sum", build("CAST(CAST($1 AS BOOLEAN) AS BIGINT)", test))
+
+
+@aggregate("count")
+def _count(call: Call) -> exp.Expr | None:
+    """Translate `count(DISTINCT a, b)`, which counts the combinations that have no null."""
+    values = call.arguments
+    if len(values) < 2 or not call.is_distinct:
+        return None
+    row = exp.Anonymous(this="struct", expressions=[each.copy() for each in values])
+    return _like(call, "count", build("CASE WHEN $1 THEN $2 END", _present(*values), row))
+
+
+@aggregate("approx_count_distinct")
+def _approx_count(call: Call) -> exp.Expr | None:
+    (value,) = call.counted(1)
+    value = value if is_a(value, "integer", "text") else cast(value, "VARCHAR")
+    return cast(_like(call, "approx_distinct", value), "BIGINT")
+
+
+@aggregate("max_by", "arg_max", "argmax", "min_by", "arg_min", "argmin")
+def _extreme(call: Call) -> exp.Expr | None:
+    """Return the value in the row with the greatest or least key, among rows that have both."""
+    value, key = call.counted(2)
+    is_max, present = "max" in call.name, _present(value, key)
+    if call.is_distinct:
+        raise call.error(f"{call.name} can't have DISTINCT. Leave it out")
+    if isinstance(call.whole, exp.Window):
+        # A window function can't sort its input. Structs are compared by their first member.
+        pair = build("CASE WHEN $1 THEN struct($2, $3) END", present, key, value)
+        return build("get_field($1, 'c1')", _like(call, "max" if is_max else "min", pair, order=[]))
+    order = [exp.Ordered(this=key.copy(), desc=is_max, nulls_first=False), *call.order]
+    return _like(call, "first_value", value, where=present, order=order)
+
+
+@aggregate("any_value")
+def _any_value(call: Call) -> exp.Expr | None:
+    """Heed ORDER BY, which DataFusion ignores in this function."""
+    (value,) = call.counted(1)
+    return _like(call, "first_value", value, where=_present(value)) if call.order else None
+
+
+@aggregate("collect_list", "collect_set")
+def _collect(call: Call) -> exp.Expr | None:
+    """Translate Spark's lists, which have no nulls and are empty for an empty group."""
+    (value,) = call.counted(1)
+    values = _like(call, "array_agg", value, is_distinct=call.name == "collect_set")
+    return build("coalesce(array_compact($1), [])", values)
+
+
+@aggregate("string_agg", "group_concat", "listagg")
+def _joined(call: Call) -> exp.Expr | None:
+    value, *separator = call.counted(1, 2)
+    return _like(call, "string_agg", value, *(separator or [exp.Literal.string(",")]))
+
+
+def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
+    """Return the sorted list of a group's values without nulls, and the `others` other arguments.
+
+    The values are the first argument, or else the key of WITHIN GROUP.
+    """
+    if len(call.arguments) == others and len(call.order) == 1:
+        (key,), rest = call.order, call.arguments
+        value = key.this
+    else:
+        value, *rest = call.counted(others + 1)
+        if call.order:
+            raise call.error(f"{call.name} sorts its values itself. Leave out ORDER BY")
+    direction = "DESC" if call.order and call.order[0].args.get("desc") else "ASC"
+    values = _like(call, "array_agg", value, order=[])
+    return build("array_sort(array_compact($1), $2)", values, direction), rest
+
+
+@aggregate("mode")
+def _mode(call: Call) -> exp.Expr | None:
+    values, _ = _sorted_values(call, 0)
+    return build("array_element($1, mode_position(CAST($1 AS VARCHAR[])))", values)
+
+
+def _at_fractions(call: Call, wanted: exp.Expr, at: Callable[[exp.Expr], exp.Expr]) -> exp.Expr:
+    """Return `at(wanted)`, or a list of such values if `wanted` is a list of fractions."""
+    if isinstance(wanted, exp.Array):
+        return exp.Array(expressions=[_at_fractions(call, each, at) for each in wanted.expressions])
+    if not wanted.is_number or not 0 <= wanted.to_py() <= 1:
+        raise call.error(f"{call.name} needs a fraction between 0 and 1, such as 0.5")
+    return at(wanted)
+
+
+@aggregate("percentile_disc", "quantile_disc", "quantile")
+def _discrete_percentile(call: Call) -> exp.Expr | None:
+    values, (wanted,) = _sorted_values(call, 1)
+
+    def at(fraction: exp.Expr) -> exp.Expr:
+        # This is ceil(count * fraction) in integers. In floats, 100 * 0.07 is more than 7.
+        top, bottom = Fraction(fraction.name).limit_denominator(DENOMINATOR_MAX).as_integer_ratio()
+        position = "greatest(1, (CAST(array_length($1) AS BIGINT) * $2 + $3 - 1) / $3)"
+        return build(f"array_element($1, {position})", values.copy(), top, bottom)
+
+    return _at_fractions(call, wanted, at)
+
+
+@aggregate("percentile", "percentile_approx", "approx_percentile", "approx_quantile")
+def _percentile(call: Call) -> exp.Expr | None:
+    is_exact = call.name == "percentile"
+    # Spark's third argument is an accuracy, which has no counterpart in DataFusion.
+    value, wanted, *_ = call.counted(2) if is_exact else call.counted(2, 3)
+    name = "percentile_cont" if is_exact else "approx_percentile_cont"
+    return _at_fractions(call, wanted, lambda each: _like(call, name, value, each, order=[]))

@@ -43,6 +43,24 @@ class Call:
         """The function's name, in lower case."""
         return self.node.name.lower()
 
+    @property
+    def is_distinct(self) -> bool:
+        """True if DISTINCT precedes the arguments."""
+        first = self.node.expressions[:1]
+        return any(
+            isinstance(each.this if isinstance(each, exp.Order) else each, exp.Distinct)
+            for each in first
+        )
+
+    @property
+    def order(self) -> list[exp.Expr]:
+        """The keys of the ORDER BY after the arguments or in WITHIN GROUP, if there is one."""
+        parent = self.node.parent
+        found = (
+            [parent.expression] if isinstance(parent, exp.WithinGroup) else self.node.expressions
+        )
+        return [key for each in found if isinstance(each, exp.Order) for key in each.expressions]
+
     def error(self, message: str) -> SqlError:
         """Return an error that points at the function's name in the query."""
         return self.context.error(message, self.node)
@@ -58,9 +76,7 @@ class Call:
 
     def plain(self, *counts: int) -> list[exp.Expr]:
         """Return the arguments as `counted` does, and refuse the clauses of an aggregate call."""
-        if self.whole is not self.node or any(
-            isinstance(each, exp.Order | exp.Distinct) for each in self.node.expressions
-        ):
+        if self.whole is not self.node or self.is_distinct or self.order:
             raise self.error(
                 f"{self.name} is no aggregate, so it can't have DISTINCT, ORDER BY, FILTER or OVER"
             )
@@ -70,6 +86,8 @@ class Call:
 Translation: TypeAlias = Callable[[Call], exp.Expr | None]
 """A function that returns the replacement for `Call.whole`, or None to keep the call."""
 TRANSLATIONS: dict[str, Translation] = {}
+AGGREGATES: set[str] = set()
+"""The names in `TRANSLATIONS` that are aggregate functions."""
 TEMPLATES: dict[str, dict[int, str]] = {}
 """The templates of each function, by their number of arguments."""
 
@@ -82,6 +100,12 @@ def function(*names: str) -> Callable[[Translation], Translation]:
         return translation
 
     return register
+
+
+def aggregate(*names: str) -> Callable[[Translation], Translation]:
+    """Return a decorator like that of `function`, for aggregate functions."""
+    AGGREGATES.update(names)
+    return function(*names)
 
 
 def templates(table: Mapping[str, str | Sequence[str]]) -> None:

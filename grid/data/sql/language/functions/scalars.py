@@ -1,0 +1,152 @@
+"""Translates the functions of text, numbers and lists.
+
+If DuckDB and Spark give one name different meanings, DuckDB's meaning applies.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from typing import Any
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, write
+from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.functions.calls import Call, function, templates
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import COMPARISONS
+
+templates(
+    {
+        "if iff iif": "CASE WHEN $1 THEN $2 ELSE $3 END",
+        "isnull": ["$1 IS NULL", "coalesce($1, $2)"],
+        "isnotnull": "$1 IS NOT NULL",
+        "ceiling": "ceil($1)",
+        "mod": "$1 % $2",
+        "sign": "CAST(nanvl(signum($1), 0) AS BIGINT)",
+        "isfinite": "abs(CAST($1 AS DOUBLE)) < CAST('inf' AS DOUBLE)",
+        "isinf": "abs(CAST($1 AS DOUBLE)) = CAST('inf' AS DOUBLE)",
+        "lcase": "lower($1)",
+        "ucase": "upper($1)",
+        "len": "length($1)",
+        "strlen": "octet_length($1)",
+        "char": "chr($1)",
+        "locate charindex": "strpos($2, $1)",
+        "startswith prefix": "starts_with($1, $2)",
+        "endswith suffix": "ends_with($1, $2)",
+        "regexp_matches rlike": ["regexp_like($1, $2)", "regexp_like($1, $2, $3)"],
+        "regexp_full_match": r"regexp_like($1, '\A(?:' || $2 || ')\z')",
+        # DataFusion splits into characters if the separator is null, and not if it is empty.
+        "string_split str_split split": (
+            "CASE WHEN $1 = '' THEN [''] ELSE string_to_array($1, nullif($2, '')) END"
+        ),
+        "size": "CAST(array_length($1) AS INT)",
+        "sort_array": "array_sort($1)",
+    }
+)
+
+_TYPE_NAMES = {
+    "bool": "BOOLEAN",
+    "int8": "TINYINT",
+    "int16": "SMALLINT",
+    "int32": "INTEGER",
+    "int64": "BIGINT",
+    "string": "VARCHAR",
+    "binary": "BLOB",
+    "date32": "DATE",
+    "date64": "DATE",
+    "time32": "TIME",
+    "time64": "TIME",
+    "duration": "INTERVAL",
+    "month_day_nano_interval": "INTERVAL",
+}
+"""The SQL names of Arrow's types. The others, such as `double`, have the same name in both."""
+
+
+@function("len", "length")
+def _length(call: Call) -> exp.Expr | None:
+    """Count the items of a list. DataFusion would count the characters of its text."""
+    (value,) = call.plain(1)
+    return build("CAST(array_length($1) AS INT)", value) if is_a(value, "any_list") else None
+
+
+@function("regexp_extract")
+def _regexp_extract(call: Call) -> exp.Expr | None:
+    """Replace the whole text with the wanted group, or with '' if the pattern doesn't match.
+
+    DataFusion's `regexp_match` won't do, because it leaves out the groups that matched nothing, and
+    so renumbers the later ones.
+    """
+    text, pattern, *rest = call.plain(2, 3, 4)
+    group, *flags = rest or [exp.Literal.number(0)]
+    if not group.is_int or group.to_py() < 0:
+        raise call.error("the third argument of regexp_extract is the number of a group, such as 1")
+    whole = build(r"'\A(?s:.*?)(' || $1 || ')(?s:.*)|\A(?s:.*)'", pattern)
+    template = "regexp_replace($1, $2, $3, $4)" if flags else "regexp_replace($1, $2, $3)"
+    return build(template, text, whole, f"${{{group.to_py() + 1}}}", *flags)
+
+
+@function("substr")
+def _substr(call: Call) -> exp.Expr | None:
+    text, start, *_ = call.plain(2, 3)
+    _count_from_end(text, start)
+    return None
+
+
+@rule(exp.Substring)
+def _substring(node: exp.Expr, context: Context) -> None:
+    if start := node.args.get("start"):
+        _count_from_end(node.this, start)
+
+
+def _count_from_end(text: exp.Expr, start: exp.Expr) -> None:
+    """Make a negative `start` count from the end of `text`."""
+    if not isinstance(start, exp.Literal) and is_a(start, "integer"):
+        template = "CASE WHEN $2 < 0 THEN length($1) + $2 + 1 ELSE $2 END"
+        start.replace(build(template, text.copy(), start.copy()))
+
+
+@function("alias")
+def _alias(call: Call) -> exp.Expr | None:
+    """Return a column's name as its table spells it. UNPIVOT is rewritten with this function."""
+    (column,) = call.plain(1)
+    return exp.Literal.string(column.unnest().meta.get("name") or write(column))
+
+
+@function("typeof", "pg_typeof")
+def _typeof(call: Call) -> exp.Expr | None:
+    (value,) = call.plain(1)
+    if (kind := type_of(value)) is None:
+        return build("arrow_typeof($1)", value)
+    # The argument must stay in the query, because it may be what makes the query an aggregate.
+    return build("coalesce($1, arrow_typeof($2))", _type_name(kind), value)
+
+
+def _type_name(kind: Any) -> str:
+    """Return DuckDB's name for an Arrow type."""
+    name = re.split(r"[\[(<]", str(kind))[0].removeprefix("large_").removesuffix("_view")
+    if name == "dictionary":
+        return _type_name(kind.value_type)
+    if name.endswith("list"):
+        return f"{_type_name(kind.value_type)}[]"
+    if name == "struct":
+        return f"STRUCT({', '.join(f'{each.name} {_type_name(each.type)}' for each in kind)})"
+    if name.startswith("decimal"):
+        return f"DECIMAL({kind.precision},{kind.scale})"
+    if name.startswith("uint"):
+        return f"U{_TYPE_NAMES[name[1:]]}"
+    if name == "timestamp" and kind.tz:
+        return "TIMESTAMP WITH TIME ZONE"
+    return _TYPE_NAMES.get(name, name.upper())
+
+
+@rule(*COMPARISONS)
+def _fraction_in_quotes(node: exp.Expr, context: Context) -> None:
+    """Read a string such as '2.0' as a number if it is compared with an integer."""
+    sides = list(node.iter_expressions())
+    quoted = [each for each in sides if each.is_string and re.fullmatch(r"-?\d+\.\d+", each.name)]
+    if quoted and any(is_a(side, "integer") for side in sides[:2]):
+        for each in quoted:
+            value = Decimal(each.name)
+            each.replace(exp.Literal.number(int(value) if value == int(value) else each.name))

@@ -1,0 +1,276 @@
+"""Rewrites the syntax that DataFusion lacks, such as PIVOT, as plain SQL, or refuses it.
+
+This happens before names are resolved, because some of these forms change a query's columns. The
+rewrites therefore know no schemas, and leave that work to `* EXCLUDE` and `GROUP BY ALL`.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Callable, Sequence
+
+from sqlglot import exp
+
+from grid.data.sql import errors
+from grid.data.sql.language.dialect import build, call, identifier, write
+from grid.data.sql.language.functions.calls import AGGREGATES
+from grid.data.sql.language.tree import is_aggregate, whole_call, with_filter
+
+TYPES = {
+    "BYTE": "TINYINT",
+    "INT1": "TINYINT",
+    "SHORT": "SMALLINT",
+    "LONG": "BIGINT",
+    "HUGEINT": "DECIMAL(38, 0)",
+    "UHUGEINT": "DECIMAL(38, 0)",
+    "INT128": "DECIMAL(38, 0)",
+    "UTINYINT": "TINYINT UNSIGNED",
+    "USMALLINT": "SMALLINT UNSIGNED",
+    "UINTEGER": "INT UNSIGNED",
+    "UBIGINT": "BIGINT UNSIGNED",
+    "DATETIME": "TIMESTAMP",
+    "TIMESTAMP_NTZ": "TIMESTAMP",
+    "BLOB": "BYTEA",
+    "BINARY": "BYTEA",
+    "VARBINARY": "BYTEA",
+    "NVARCHAR": "VARCHAR",
+    "BPCHAR": "VARCHAR",
+}
+"""DataFusion's spelling of the type names that it doesn't know."""
+
+
+class _RefusedError(Exception):
+    """A form can't be rewritten. The arguments are the message and the word to underline."""
+
+
+def rewritten(tree: exp.Expr, text: str) -> exp.Expr:
+    """Rewrite `tree`, which is the query `text`, in place. Return its new root.
+
+    Raises SqlError for a form that is not supported.
+    """
+    holder = exp.Paren(this=tree)
+    try:
+        # In this order, the parts of a node are rewritten before the node itself.
+        for node in reversed(list(tree.bfs())):
+            if rewrite := _REWRITES.get(type(node)):
+                rewrite(node)
+    except _RefusedError as error:
+        raise errors.at_word(error.args[0], text, error.args[1]) from None
+    root: exp.Expr = holder.this.pop()
+    return root
+
+
+def _type(node: exp.Expr) -> None:
+    if spelled := node.meta.get("text"):
+        node.meta["text"] = re.sub(
+            r"^\w+", lambda word: TYPES.get(word[0].upper(), word[0]), spelled
+        )
+
+
+def _call(node: exp.Expr) -> None:
+    if node.name.lower() in AGGREGATES:
+        node.meta["is_aggregate"] = True
+    # The parser takes `x -> x + 1` for an extraction from JSON.
+    if node.name == "json_extract" and node.expressions and node.index:
+        first, *rest = node.expressions
+        if isinstance(first, exp.Column) and any(first in each.walk() for each in rest):
+            message = "lambda functions are not supported. Turn the list into rows with unnest()"
+            raise _RefusedError(message, "")
+    _null_treatment(node)
+
+
+def _null_treatment(node: exp.Expr) -> None:
+    """Move IGNORE NULLS from within a call's brackets to behind them, where DataFusion heeds it."""
+    for inner in node.expressions:
+        if isinstance(inner, exp.IgnoreNulls | exp.RespectNulls):
+            inner.replace(inner.this)
+            whole = whole_call(node)
+            whole = whole.this if isinstance(whole, exp.Window) else whole
+            whole.replace(outer := type(inner)())
+            outer.set("this", whole)
+
+
+def _limit(node: exp.Expr) -> None:
+    options = node.args.get("limit_options")
+    if options and options.args.get("with_ties"):
+        raise _RefusedError(
+            "WITH TIES is not supported. Write QUALIFY rank() OVER (…) <= N", "TIES"
+        )
+    if options and options.args.get("percent"):
+        raise _RefusedError("a limit in percent is not supported. Write USING SAMPLE 10%", "")
+    if node.meta.get("top") and node.parent:
+        places = (node.parent, node.parent.parent)
+        if any(isinstance(each, exp.SetOperation) for each in places):
+            raise _RefusedError("TOP is ambiguous here. Put its SELECT in brackets", "TOP")
+
+
+def _join(node: exp.Expr) -> None:
+    method = node.text("method").upper()
+    if method == "ASOF" and not node.args.get("match_condition"):
+        raise _RefusedError(
+            "ASOF JOIN is not supported. Use a plain JOIN, and keep the nearest row with "
+            "QUALIFY row_number() OVER (PARTITION BY … ORDER BY …) = 1",
+            method,
+        )
+    if method == "POSITIONAL":
+        raise _RefusedError("POSITIONAL JOIN is not supported. Join on a key", method)
+
+
+def _select(source: exp.Expr, *items: exp.Expr) -> exp.Select:
+    """Return a SELECT of `items`, or of all columns, from the table or query `source`."""
+    source = exp.Subquery(this=source) if isinstance(source, exp.Select) else source
+    return exp.Select(expressions=list(items) or [exp.Star()], from_=exp.From(this=source))
+
+
+def _relation(node: exp.Expr) -> None:
+    """Replace an item of FROM that is followed by PIVOT, UNPIVOT or TABLESAMPLE with a subquery."""
+    pivots, sample = node.args.get("pivots") or [], node.args.get("sample")
+    if not pivots and not sample:
+        return
+    node.replace(outer := exp.Subquery(joins=node.args.pop("joins", None)))
+    node.set("pivots", None)
+    node.set("sample", None)
+    for pivot in pivots:
+        if pivot.args.get("unpivot"):
+            (field,) = pivot.args["fields"]
+            keeps_nulls = bool(pivot.args.get("include_nulls"))
+            node = _unpivot(node, field.expressions, field.this, pivot.expressions, keeps_nulls)
+        else:
+            node = _pivot(node, pivot.args["fields"], pivot.expressions, pivot.args.get("group"))
+        outer.set("alias", pivot.args.get("alias"))
+    outer.set("this", _sampled(node, sample) if sample else node)
+
+
+def _sampled(source: exp.Expr, sample: exp.Expr) -> exp.Select:
+    if sample.args.get("seed"):
+        raise _RefusedError("a sample can't have a seed. Filter on a key, as in id % 10 = 0", "")
+    if percent := sample.args.get("percent"):
+        return _select(source).where(build("random() * 100 < $1", percent), copy=False)
+    if not (size := sample.args.get("size")):
+        raise _RefusedError("this sample is not supported. Write USING SAMPLE 10%", "")
+    return _select(source).order_by(call("random"), copy=False).limit(size, copy=False)
+
+
+def _using_sample(node: exp.Expr) -> None:
+    """Rewrite USING SAMPLE, which takes its rows from the FROM clause, before WHERE applies."""
+    if not (sample := node.args.get("sample")):
+        return
+    if node.args.get("joins") or not node.args.get("from_"):
+        raise _RefusedError(
+            "USING SAMPLE needs a single table. Write FROM (SELECT …) USING SAMPLE …", "SAMPLE"
+        )
+    node.set("sample", None)
+    tables = node.args["from_"]
+    tables.set("this", exp.Subquery(this=_sampled(tables.this, sample)))
+
+
+def _pivot_statement(node: exp.Expr) -> None:
+    """Rewrite DuckDB's forms `PIVOT t ON …` and `UNPIVOT t ON …`."""
+    if not node.this:
+        return
+    if node.args.get("unpivot"):
+        into = node.args.get("into")
+        name, values = (
+            (into.this, into.expressions) if into else (identifier("name"), [identifier("value")])
+        )
+        select = _unpivot(node.this, node.expressions, name, values, keeps_nulls=False)
+    else:
+        totals = node.args.get("using") or [call("count", exp.Star())]
+        select = _pivot(node.this, node.expressions, totals, node.args.get("group"))
+    node.replace(select)
+
+
+def _pivot(
+    source: exp.Expr, keys: list[exp.Expr], totals: list[exp.Expr], group: exp.Expr | None
+) -> exp.Select:
+    """Return a query with a column for each of `totals` and each combination of the `keys`."""
+    if not keys or not all(isinstance(key, exp.In) and key.expressions for key in keys):
+        raise _RefusedError(
+            "PIVOT needs the list of values that become columns, as in ON city IN ('Oslo', 'Rome')",
+            "PIVOT",
+        )
+    items = []
+    for values in itertools.product(*(key.expressions for key in keys)):
+        tests = [
+            exp.NullSafeEQ(this=exp.paren(key.this), expression=_constant(value.unalias()))
+            for key, value in zip(keys, values, strict=True)
+        ]
+        for total in totals:
+            item = exp.Alias(this=total.unalias().copy())
+            for each in list(filter(is_aggregate, item.find_all(exp.Anonymous))):
+                with_filter(each, exp.and_(*tests))
+            words = [value.alias or _label(value) for value in values]
+            words += [total.alias or write(total)] if total.alias or totals[1:] else []
+            item.set("alias", identifier("_".join(words)))
+            items.append(item)
+    if group:
+        rows = [each.copy() for each in group.expressions]
+        return _select(source, *rows, *items).group_by(*group.expressions, copy=False)
+    read = [
+        column
+        for each in [*(key.this for key in keys), *totals]
+        for column in each.find_all(exp.Column)
+    ]
+    select = _select(source, _all_except(read), *items)
+    select.set("group", exp.Group(all=True))
+    return select
+
+
+def _constant(value: exp.Expr) -> exp.Expr:
+    """Return a value of a PIVOT's list, in which a bare word stands for a string."""
+    return exp.Literal.string(value.name) if isinstance(value, exp.Column) else value.copy()
+
+
+def _label(value: exp.Expr) -> str:
+    return value.name if isinstance(value, exp.Literal | exp.Column) else write(value)
+
+
+def _all_except(columns: Sequence[exp.Expr]) -> exp.Star:
+    return exp.Star(except_=[each.copy() for each in columns])
+
+
+def _unpivot(
+    source: exp.Expr,
+    columns: list[exp.Expr],
+    name: exp.Expr,
+    values: Sequence[exp.Expr],
+    keeps_nulls: bool,
+) -> exp.Select:
+    """Return a query with a row for each of the `columns`, which has its `name` and its value."""
+    plain = [each.unalias() for each in columns]
+    is_plain = all(isinstance(each, exp.Column) for each in plain)
+    if not is_plain or len(values) != 1 or not values[0].name:
+        raise _RefusedError(
+            "UNPIVOT takes a list of columns and makes one column of values. "
+            "Write a UNION ALL for anything else",
+            "UNPIVOT",
+        )
+    labels = [
+        exp.Literal.string(each.alias) if each.alias else call("alias", each.copy())
+        for each in columns
+    ]
+    value = identifier(values[0].name)
+    select = _select(
+        source,
+        _all_except(plain),
+        exp.Alias(this=call("unnest", exp.Array(expressions=labels)), alias=identifier(name.name)),
+        exp.Alias(this=call("unnest", exp.Array(expressions=plain)), alias=value),
+    )
+    if keeps_nulls:
+        return select
+    return _select(select).where(build("$1 IS NOT NULL", exp.column(value)), copy=False)
+
+
+_REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
+    exp.Anonymous: _call,
+    exp.DataType: _type,
+    exp.Fetch: _limit,
+    exp.Join: _join,
+    exp.Limit: _limit,
+    exp.Pivot: _pivot_statement,
+    exp.Select: _using_sample,
+    exp.Subquery: _relation,
+    exp.Table: _relation,
+    exp.Values: _relation,
+}
