@@ -33,6 +33,9 @@ SAME = {
         FROM t GROUP BY ALL HAVING count_if(k > 2) > 0 ORDER BY max_by(id, f)""",
     "no rows": f"SELECT {TOTALS.format('')}, list(k), first(k), string_agg(s) FROM t WHERE id < g",
     "an alias named like a column": "SELECT g, min(id) k FROM t GROUP BY g HAVING max_by(k, f) > 4",
+    "NaN and the two zeros": """SELECT max_by(id, x), min_by(id, x), quantile_disc(x, 0), mode(z)
+        FROM (SELECT id, if(id = 3, (f - f) / 0, f) x, if(id < 40, 1, (id % 2 - 0.5) * 0 * f) z
+        FROM t)""",
     "windows": f"""SELECT id, {TOTALS.format("OVER w")}, last(k IGNORE NULLS) OVER w,
         max_by(id, f) FILTER (WHERE g = 1) OVER (ORDER BY id ROWS 3 PRECEDING)
         FROM t WINDOW w AS (PARTITION BY g ORDER BY id)""",
@@ -42,7 +45,7 @@ SAME = {
         regexp_extract(s, '(q)?([a-z])(\d\d)', 3), regexp_extract(s, '^z\w', 0, 'i'),
         string_split(s, '-'), split(s, '')[2], substr(s, -3), substring(s, k - 7, 2),
         typeof(f), typeof([k::UBIGINT]), (id::HUGEINT * 9223372036854775807)::TEXT, id::LONG,
-        k = '2.0', k IN ('3.00', '4') FROM t""",
+        s SIMILAR TO 'a|Z.*', s NOT SIMILAR TO 'b', k = '2.0', k IN ('3.00', '4') FROM t""",
     "the type of a total": "SELECT typeof(max(k)) FROM t",
     "json": """SELECT id, j->>'a', j->'a', j::JSON->'b'->>'a', j->>'b', j->>'$.b.c[#-1].a',
         j->'b'->'c'->>g, j->>'/b/c/1', j->'n', j->>'n', j->>'c', j->>'$."x.y"', j->'a'->0,

@@ -50,7 +50,7 @@ def _constant(text: str, like: exp.Expr) -> exp.Expr:
     return build(f"CAST($1 AS {'REAL' if is_a(like, 'float32') else 'DOUBLE'})", text)
 
 
-def _normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
+def normalize(nodes: Iterable[exp.Expr], context: Context) -> None:
     """Replace each float among `nodes` with its normal form."""
     # A plan that only chooses what to fetch from a database must show its filters plainly.
     for node in list(nodes) if context.huge is not None else ():
@@ -73,26 +73,26 @@ def _comparison(node: exp.Expr, context: Context) -> None:
     last = sides[-1]
     if isinstance(last, exp.Any | exp.All) or last.arg_key == "query":
         sides[-1:] = _results(last.this)
-    _normalize(sides, context)
+    normalize(sides, context)
 
 
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
     if node.this:
-        _normalize([node.this, *(branch.this for branch in node.args["ifs"])], context)
+        normalize([node.this, *(branch.this for branch in node.args["ifs"])], context)
 
 
 @rule(exp.Anonymous, *MODIFIERS)
 def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
     if isinstance(whole, exp.Window):
-        _normalize(whole.args.get("partition_by") or (), context)
+        normalize(whole.args.get("partition_by") or (), context)
     node = whole.this if isinstance(whole, exp.Filter) else whole
     if not isinstance(node, exp.Anonymous):
         return None
     if is_aggregate(node) and node.name.lower() in _EXTREMES and len(node.expressions) == 1:
         return extreme(whole) if whole_call(node) is whole else None
     if node.name.lower() in _COMPARING_FUNCTIONS:
-        _normalize(node.expressions, context)
+        normalize(node.expressions, context)
     return None
 
 
@@ -117,7 +117,7 @@ def extreme(whole: exp.Expr) -> exp.Expr | None:
 @rule(exp.Distinct)
 def _distinct(node: exp.Expr, context: Context) -> None:
     """Normalize the arguments of a call such as `count(DISTINCT x)`."""
-    _normalize(node.expressions, context)
+    normalize(node.expressions, context)
 
 
 @rule(exp.Ordered)
@@ -129,7 +129,7 @@ def _sort_key(node: exp.Expr, context: Context) -> None:
             return
         _normalize_key(node.this, query, context)
     else:
-        _normalize([node.this], context)
+        normalize([node.this], context)
 
 
 def _is_distinct(query: exp.Expr) -> bool:
@@ -145,13 +145,13 @@ def _normalize_key(key: exp.Expr, query: exp.Expr, context: Context) -> None:
         column = fields[key.to_py() - 1].reference()
         if _is_float(column):
             key = key.replace(column)
-    _normalize([key], context)
+    normalize([key], context)
 
 
 @rule(exp.Union, exp.Intersect, exp.Except)
 def _set_operation(node: exp.Expr, context: Context) -> None:
     if _is_distinct(node):
-        _normalize(_results(node), context)
+        normalize(_results(node), context)
 
 
 @rule(exp.Select)
@@ -169,9 +169,9 @@ def _groups(node: exp.Expr, context: Context) -> None:
         if each in keys and whole_call(each) is each
         if not in_aggregate(each) or (each.parent and each.parent.name.lower() == "grouping")
     ]
-    _normalize(reversed(repeats), context)
+    normalize(reversed(repeats), context)
     if _is_distinct(node):
-        _normalize(_results(node), context)
+        normalize(_results(node), context)
     elif distinct := node.args.get("distinct"):
         for key in list(distinct.args["on"].expressions):
             _normalize_key(key, node, context)

@@ -11,6 +11,7 @@ from fractions import Fraction
 
 from sqlglot import exp
 
+from grid.data.sql.language import floats
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import cast, is_a
 from grid.data.sql.language.functions.calls import Call, aggregate
@@ -124,6 +125,7 @@ def _approx_count(call: Call) -> exp.Expr | None:
 @aggregate("max_by", "arg_max", "argmax", "min_by", "arg_min", "argmin")
 def _extreme(call: Call) -> exp.Expr | None:
     """Return the value in the row with the greatest or least key, among rows that have both."""
+    floats.normalize(call.arguments[1:], call.context)
     value, key = call.counted(2)
     is_max, present = "max" in call.name, _present(value, key)
     if call.is_distinct:
@@ -162,6 +164,7 @@ def _sorted_values(call: Call, others: int) -> tuple[exp.Expr, list[exp.Expr]]:
 
     The values are the first argument, or else the key of WITHIN GROUP.
     """
+    floats.normalize(call.arguments[:1], call.context)
     if len(call.arguments) == others and len(call.order) == 1:
         (key,), rest = call.order, call.arguments
         value = key.this

@@ -87,6 +87,12 @@ def _regexp_extract(call: Call) -> exp.Expr | None:
     return build(template, text, whole, f"${{{group.to_py() + 1}}}", *flags)
 
 
+@rule(exp.SimilarTo)
+def _similar_to(node: exp.Expr, context: Context) -> None:
+    """Match the whole text. DataFusion would accept a match of any part."""
+    node.set("expression", build(r"('\A(?:' || $1 || ')\z')", node.expression))
+
+
 @function("substr")
 def _substr(call: Call) -> exp.Expr | None:
     text, start, *_ = call.plain(2, 3)
