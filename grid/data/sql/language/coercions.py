@@ -38,14 +38,20 @@ def _condition(node: exp.Expr, context: Context) -> exp.Expr | None:
     return None
 
 
+def with_seconds(node: exp.Expr) -> exp.Expr | None:
+    """Return a literal such as '2024-03-31 02:30' with seconds, or None if `node` is no such."""
+    found = _WITHOUT_SECONDS.fullmatch(node.name) if node.is_string else None
+    return exp.Literal.string(f"{found[1]}:00{found[2] or ''}") if found else None
+
+
 @rule(exp.Literal)
 def _seconds(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Complete '2024-03-31 02:30' if it is cast to a timestamp or compared with one."""
-    if not node.is_string or not (found := _WITHOUT_SECONDS.fullmatch(node.name)):
+    if not (complete := with_seconds(node)):
         return None
     parent = node.parent
     if isinstance(parent, exp.Cast):
         is_time = parent.to.is_type(*exp.DataType.TEMPORAL_TYPES)
     else:
         is_time = isinstance(parent, exp.Predicate) and is_a(parent.this, "timestamp")
-    return exp.Literal.string(f"{found[1]}:00{found[2] or ''}") if is_time else None
+    return complete if is_time else None

@@ -21,12 +21,20 @@ from sqlglot.tokenizer_core import TokenType
 
 _KEYWORD_CALLS = ("CAST", "TRY_CAST", "EXTRACT", "POSITION", "SUBSTRING", "TRIM", "OVERLAY")
 """The functions whose arguments may be separated by keywords, as in `extract(year FROM day)`."""
+_UNIT_CALLS = ("DATEADD", "DATE_ADD", "DATEDIFF", "DATE_DIFF", "TIMESTAMPADD", "TIMESTAMPDIFF")
+"""The functions whose first of three arguments may be a bare word, as in `datediff(day, a, b)`."""
+
+
+def _with_unit(name: str, arguments: list[exp.Expr]) -> exp.Expr:
+    if len(arguments) == 3 and isinstance(arguments[0], exp.Column):
+        arguments = [exp.Literal.string(arguments[0].name), *arguments[1:]]
+    return call(name.lower(), *arguments)
 
 
 class Reader(DuckDBParser):
     """Parses DuckDB's grammar, but keeps calls and types as they were written."""
 
-    FUNCTIONS: ClassVar = {}
+    FUNCTIONS: ClassVar = {name: functools.partial(_with_unit, name) for name in _UNIT_CALLS}
     FUNCTION_PARSERS: ClassVar = {name: Parser.FUNCTION_PARSERS[name] for name in _KEYWORD_CALLS}
     NO_PAREN_FUNCTION_PARSERS: ClassVar = {
         name: DuckDBParser.NO_PAREN_FUNCTION_PARSERS[name] for name in ("ANY", "CASE", "MAP")

@@ -18,7 +18,6 @@ from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field, matching
-from grid.data.sql.language.tree import COMPARISONS, is_constant
 
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
@@ -127,43 +126,6 @@ def _is_whole(node: exp.Expr) -> bool:
 def _to_decimal(node: exp.Expr, context: Context) -> None:
     """Tell the user's casts to a decimal from those that the rules add."""
     node.meta["is_decimal"] = node.args["to"].is_type("decimal")
-
-
-@rule(*COMPARISONS)
-def _comparison(node: exp.Expr, context: Context) -> exp.Expr | None:
-    if node.args.get("query") or isinstance(node.args.get("expression"), exp.Any | exp.All):
-        return None
-    sides = list(node.iter_expressions())
-    if any(is_a(side, "date", "timestamp") for side in sides[:3]):
-        _check_times(sides, context)
-    return None
-
-
-def _check_times(sides: list[exp.Expr], context: Context) -> None:
-    """Correct the operands of a comparison that involves a date or a timestamp."""
-    for side in sides:
-        if is_a(side, "number"):
-            raise context.error(
-                "a date can't be compared with a number. Put a date in quotes: '2024-01-31'", side
-            )
-    # Nanoseconds since 1970 end in the year 2262, but `now()` and the type TIMESTAMP use them. A
-    # column that holds 9999-12-31 can only be compared in a coarser unit.
-    units = {_unit(side) for side in sides if not is_constant(side)}
-    if units and "ns" not in units:
-        for side in sides:
-            if _unit(side) == "ns":
-                zone = f', "{zone}"' if (zone := type_of(side).tz) else ""
-                side.replace(build("arrow_cast($1, $2)", side.copy(), f"Timestamp(us{zone})"))
-        # DataFusion would convert a date to nanoseconds, whatever the unit of the timestamp.
-        if any(map(_unit, sides)):
-            for side in sides:
-                if is_a(side, "date"):
-                    side.replace(build("arrow_cast($1, $2)", side.copy(), "Timestamp(us)"))
-
-
-def _unit(node: exp.Expr) -> str:
-    """Return the unit of a timestamp, such as "us", or "" if `node` has another type."""
-    return str(type_of(node).unit) if is_a(node, "timestamp") else ""
 
 
 @rule(exp.Cast, exp.TryCast)

@@ -3,6 +3,6 @@
 `calls.py` has the mechanism. Each other module registers the functions of one topic.
 """
 
-from grid.data.sql.language.functions import aggregates, documents, scalars
+from grid.data.sql.language.functions import aggregates, dates, documents, scalars
 
-__all__ = ["aggregates", "documents", "scalars"]
+__all__ = ["aggregates", "dates", "documents", "scalars"]

@@ -1,0 +1,300 @@
+"""Translates the functions that take dates apart, round them, move them and count between them.
+
+DataFusion's `date_trunc` fails for dates that nanoseconds can't hold, and its `date_bin` returns
+null for them. We compute both from the date's fields or from its microseconds instead.
+"""
+
+from __future__ import annotations
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build
+from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.functions.calls import Call, function, templates
+from grid.data.sql.language.functions.dates.intervals import (
+    MICROSECONDS,
+    MONTHS,
+    interval,
+    seconds,
+    unit_named,
+    written,
+)
+from grid.data.sql.language.functions.dates.timestamps import (
+    NANOSECOND_YEARS,
+    UTC_NAMES,
+    date,
+    moment,
+    timestamp,
+    unit_of,
+    zone_of,
+)
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import is_constant
+
+
+def _micros(time: str) -> str:
+    """Return SQL for the microseconds between 1970 and the SQL expression `time`."""
+    return f"arrow_cast(arrow_cast({time}, 'Timestamp(us)'), 'Int64')"
+
+
+def _months(time: str) -> str:
+    """Return SQL for the months between the year 0 and the SQL expression `time`."""
+    return f"(CAST(date_part('year', {time}) AS BIGINT) * 12 + date_part('month', {time}) - 1)"
+
+
+def _floor(number: str, step: int, origin: str = "0") -> str:
+    """Return SQL that rounds `number` down to a whole number of steps from `origin`."""
+    return f"({number} - (({number} - {origin}) % {step} + {step}) % {step})"
+
+
+def _first_day(months: str) -> str:
+    return f"make_date({months} / 12, {months} % 12 + 1, 1)"
+
+
+_DAY = "CAST($1 AS DATE)"
+_DERIVED_FIELDS = {
+    "decade": "date_part('year', $1) / 10",
+    "century": "(date_part('year', $1) + 99) / 100",
+    "millennium": "(date_part('year', $1) + 999) / 1000",
+    "yearweek": "date_part('isoyear', $1) * 100 + date_part('week', $1)",
+}
+_POSITIONS = {"week": "isodow", "month": "day", "year": "doy"}
+"""The field that numbers the days of each unit, from 1."""
+_DURATION_FIELDS = {
+    "day": "/ 86400000000",
+    "hour": "/ 3600000000 % 24",
+    "minute": "/ 60000000 % 60",
+    "second": "/ 1000000 % 60",
+    "millisecond": "/ 1000 % 60000",
+    "microsecond": "% 60000000",
+    "week": "/ 604800000000",
+    "month": "* 0",
+    "year": "* 0",
+}
+"""The arithmetic that gets each field of a duration from its microseconds."""
+_OF_ONE_TIME = {
+    "dayname": "to_char(to_date($1), '%A')",
+    "monthname": "to_char(to_date($1), '%B')",
+    "last_day": f"{_DAY} - (date_part('day', $1) - 1) + INTERVAL '1 month' - 1",
+    "epoch_us unix_micros": _micros("$1"),
+    "epoch_ns": "arrow_cast(arrow_cast($1, 'Timestamp(ns)'), 'Int64')",
+    "unix_millis": f"{_floor(_micros('$1'), 1000)} / 1000",
+    "unix_seconds": f"{_floor(_micros('$1'), 1_000_000)} / 1000000",
+}
+templates(_OF_ONE_TIME)
+templates(
+    {
+        "make_timestamp": [
+            "arrow_cast(CAST($1 AS BIGINT), 'Timestamp(us)')",
+            # The cast checks that the time of day is valid.
+            "CAST(make_date($1, $2, $3) || ' ' || make_time($4, $5, 0) AS TIMESTAMP(6)) "
+            "+ arrow_cast(CAST(round($6 * 1e6) AS BIGINT), 'Duration(us)')",
+        ],
+        "timestamp_seconds": "arrow_cast(CAST(round($1 * 1e6) AS BIGINT), 'Timestamp(us)')",
+        "timestamp_millis": "CAST(to_timestamp_millis($1) AS TIMESTAMP(6))",
+        "timestamp_micros": "to_timestamp_micros($1)",
+        "curdate": "current_date()",
+    }
+)
+
+
+@function(*" ".join(_OF_ONE_TIME).split())
+def _of_one_time(call: Call) -> None:
+    (value,) = call.plain(1)
+    value.replace(moment(call, value))
+
+
+@function("epoch_ms")
+def _epoch_ms(call: Call) -> exp.Expr:
+    """Convert a time to milliseconds since 1970, or milliseconds to a timestamp."""
+    (value,) = call.plain(1)
+    if is_a(value, "number"):
+        return timestamp(timestamp(cast(value, "BIGINT"), "ms"))
+    return build(_OF_ONE_TIME["unix_millis"], moment(call, value))
+
+
+@function("date")
+def _date(call: Call) -> exp.Expr:
+    return date(call.plain(1)[0])
+
+
+def _field(name: str, value: exp.Expr) -> exp.Expr:
+    name = unit_named(name)
+    if is_a(value, "duration") and name == "epoch":
+        return seconds(value)
+    if is_a(value, "duration") and name in _DURATION_FIELDS:
+        micros = "arrow_cast(arrow_cast($1, 'Duration(us)'), 'Int64')"
+        return build(f"CAST({micros} {_DURATION_FIELDS[name]} AS INT)", value)
+    if is_a(value, "text", "null"):
+        value = timestamp(value, "ns" if name == "nanosecond" else "us")
+    if name in _DERIVED_FIELDS:
+        return build(_DERIVED_FIELDS[name], value)
+    return build("date_part($2, $1)", value, name)
+
+
+@function(*MICROSECONDS, *MONTHS, "isodow", "isoyear", "yearweek", "epoch")
+@function("dayofmonth", "dayofweek", "weekday", "dayofyear", "weekofyear")
+def _named_field(call: Call) -> exp.Expr:
+    return _field(call.name, moment(call, *call.plain(1)))
+
+
+@function("date_part", "datepart")
+def _date_part(call: Call) -> exp.Expr | None:
+    name, value = call.plain(2)
+    return _field(name.name, moment(call, value)) if name.is_string else None
+
+
+@rule(exp.Extract)
+def _extract(node: exp.Expr, context: Context) -> exp.Expr:
+    if is_a(node.expression, "number"):
+        raise context.error(
+            "extract takes a date, a timestamp or an interval, not a number. "
+            "The difference of two dates is already a number of days",
+            node.expression,
+        )
+    return _field(node.name, node.expression)
+
+
+def _unit(call: Call, node: exp.Expr) -> str:
+    """Return the unit that the argument `node` names. Raises SqlError if it names none."""
+    unit = unit_named(node.name) if node.is_string else ""
+    if unit not in MICROSECONDS | MONTHS:
+        raise call.error(f"the unit of {call.name} must be a constant such as 'day' or 'month'")
+    return unit
+
+
+@function("date_trunc", "datetrunc")
+def _date_trunc(call: Call) -> exp.Expr | None:
+    name, value = call.plain(2)
+    if not name.is_string or not is_a(value, "date", "timestamp", "text"):
+        return None
+    unit, value = _unit(call, name), moment(call, value)
+    was_nanoseconds = not is_a(call.arguments[1], "timestamp")
+    result = _truncated(timestamp(value) if is_a(value, "date") else value, unit)
+    result.meta["was_nanoseconds"] = was_nanoseconds
+    return result
+
+
+def _truncated(value: exp.Expr, unit: str) -> exp.Expr:
+    zone, precision = zone_of(value), unit_of(value)
+    builtin = build("date_trunc($1, $2)", unit, value.copy())
+    if unit in _POSITIONS:
+        # This is twice as fast as subtracting from a date.
+        days = f"CAST({_DAY} AS INT) - date_part('{_POSITIONS[unit]}', $1) + 1"
+        day = f"CAST({days} AS DATE)"
+    elif unit in MONTHS:
+        day = _first_day(_floor(_months("$1"), MONTHS[unit]))
+    elif not zone:
+        return builtin
+    elif unit == "day":
+        day = _DAY
+    else:
+        day = "date_trunc($2, to_local_time($1))"
+    start = timestamp(build(day, value.copy(), unit), precision, zone)
+    if zone in UTC_NAMES or is_constant(value) or MONTHS.get(unit, 0) > MONTHS["year"]:
+        return start
+    # Only the builtin copes with a local time that a change of the clocks skips or repeats.
+    near = f"date_part('year', $1) BETWEEN {NANOSECOND_YEARS[1]} AND {NANOSECOND_YEARS[-1]}"
+    return build(f"CASE WHEN {near} THEN $2 ELSE $3 END", value, builtin, start)
+
+
+@function("time_bucket", "date_bin")
+def _time_bucket(call: Call) -> exp.Expr | None:
+    """Round a time down to a multiple of a width. The buckets are aligned in UTC."""
+    width, value, *rest = call.plain(2, 3)
+    count, unit = written(width) or (0, "")
+    is_builtin = call.name == "date_bin"
+    if is_builtin and (
+        count <= 0
+        or (unit in MONTHS and rest)
+        or not (is_a(value, "date") or unit_of(value) in ("s", "ms", "us"))
+    ):
+        return None
+    if count <= 0:
+        raise call.error("the width of time_bucket must be a constant such as INTERVAL '5 minutes'")
+    value = moment(call, value)
+    # DuckDB counts from a Monday, so that weeks begin on Mondays.
+    default = "1970-01-01" if is_builtin else "2000-01-01" if unit in MONTHS else "2000-01-03"
+    origin = rest[0] if rest else exp.Literal.string(default)
+    if is_a(origin, "interval"):
+        raise call.error(f"the third argument of {call.name} must be the start of some bucket")
+    if unit in MONTHS:
+        start = _first_day(_floor(_months("$1"), count * MONTHS[unit], _months("$2")))
+    else:
+        start = _floor(_micros("$1"), count * MICROSECONDS[unit], _micros("$2"))
+    result = timestamp(build(start, timestamp(value), timestamp(origin)))
+    if is_a(value, "date"):
+        return result if is_builtin else cast(result, "DATE")
+    if zone := zone_of(value):
+        result = timestamp(result, "us", "UTC")
+    return timestamp(result, unit_of(value), zone)
+
+
+@function("date_diff", "datediff")
+def _date_diff(call: Call) -> exp.Expr:
+    """Count the boundaries of a unit that lie between two times, as DuckDB does."""
+    *name, first, second = call.plain(2, 3)
+    first, second = moment(call, first), moment(call, second)
+    # Spark's form has no unit, and has the later date first.
+    unit, start, end = (_unit(call, *name), first, second) if name else ("day", second, first)
+    if unit in MONTHS:
+        count = f"{_months('$2')} / $3 - {_months('$1')} / $3"
+        return build(count, start, end, MONTHS[unit])
+    size = MICROSECONDS[unit]
+    if days := size // MICROSECONDS["day"]:
+        return build(f"(CAST($2 AS DATE) - {_DAY}) / $3", start, end, days)
+    count = f"({_floor(_micros('$2'), size)} - {_floor(_micros('$1'), size)}) / $3"
+    return build(count, start, end, size)
+
+
+@function("timestampdiff")
+def _whole_units(call: Call) -> exp.Expr:
+    """Count the complete units between two times."""
+    name, *times = call.plain(3)
+    unit, (start, end) = _unit(call, name), (moment(call, each) for each in times)
+    if unit in MICROSECONDS:
+        return build(f"({_micros('$2')} - {_micros('$1')}) / $3", start, end, MICROSECONDS[unit])
+
+    def months(early: str, late: str) -> str:
+        count = f"({_months(late)} - {_months(early)})"
+        reached = f"{early} + CAST({count} || ' months' AS INTERVAL)"
+        return f"({count} - CAST({reached} > {late} AS INT))"
+
+    start, end = (build("to_local_time($1)", timestamp(x, "us", zone_of(x))) for x in (start, end))
+    count = f"CASE WHEN $1 <= $2 THEN {months('$1', '$2')} ELSE -{months('$2', '$1')} END / $3"
+    return build(count, start, end, MONTHS[unit])
+
+
+@function("date_add", "dateadd", "timestampadd", "date_sub", "datesub", "add_months")
+def _date_add(call: Call) -> exp.Expr | None:
+    sign = "-" if "sub" in call.name else "+"
+    if len(call.plain(2) if call.name == "add_months" else call.plain(2, 3)) == 2:
+        value, count = call.arguments
+        unit = "month" if call.name == "add_months" else "day"
+        # Spark returns a date for a date that is given as text.
+        if is_a(value, "text") and is_a(count, "integer"):
+            value = date(value)
+    elif sign == "-":
+        return _whole_units(call)
+    else:
+        name, count, value = call.arguments
+        unit = _unit(call, name)
+    value = moment(call, value)
+    is_span = is_a(count, "interval", "duration")
+    if is_a(value, "date"):
+        if unit == "day" and is_a(count, "integer"):
+            return build(f"$1 {sign} CAST($2 AS BIGINT)", value, count)
+        # Adding to a date would drop the hours.
+        if is_span or unit not in (*MONTHS, "week", "day"):
+            value = timestamp(value)
+    return build(f"$1 {sign} $2", value, count if is_span else interval(count, unit))
+
+
+@function("from_utc_timestamp", "to_utc_timestamp")
+def _shift_zone(call: Call) -> exp.Expr:
+    value, zone = call.plain(2)
+    if not zone.is_string:
+        raise call.error(f"the time zone of {call.name} must be a constant such as 'Europe/Oslo'")
+    zones = ("UTC", zone.name) if call.name.startswith("from") else (zone.name, "UTC")
+    value = timestamp(moment(call, value))
+    return build("to_local_time($1)", timestamp(timestamp(value, "us", zones[0]), "us", zones[1]))

@@ -1,0 +1,145 @@
+"""Multiplies and compares spans of time.
+
+Arrow has two types for them. An interval has months, days and nanoseconds, and comes from INTERVAL.
+A duration is a single count, and comes from subtracting timestamps. DataFusion can multiply
+neither. It also compares intervals field by field, so that 36 hours are less than one day.
+"""
+
+from __future__ import annotations
+
+import re
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build
+from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.functions.dates.timestamps import timestamp
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import COMPARISONS, is_volatile
+
+MICROSECONDS = {
+    "microsecond": 1,
+    "millisecond": 1000,
+    "second": 1_000_000,
+    "minute": 60_000_000,
+    "hour": 3_600_000_000,
+    "day": 86_400_000_000,
+    "week": 604_800_000_000,
+}
+"""The length of each unit that has a fixed length."""
+MONTHS = {"month": 1, "quarter": 3, "year": 12, "decade": 120, "century": 1200, "millennium": 12000}
+"""The length of each other unit."""
+_SPELLINGS = {
+    "microsecond": "us usec",
+    "millisecond": "ms msec",
+    "second": "s sec ss",
+    "minute": "m min mi",
+    "hour": "h hr hh",
+    "day": "d dd dayofmonth",
+    "week": "w weekofyear",
+    "month": "mon mm",
+    "quarter": "qtr",
+    "year": "y yr yy yyyy",
+    "century": "centuries",
+    "millennium": "millennia",
+    "dow": "dayofweek weekday",
+    "doy": "dayofyear",
+}
+_UNITS = {word: unit for unit, words in _SPELLINGS.items() for word in (unit, *words.split())}
+
+
+def unit_named(word: str) -> str:
+    """Return the standard name of a unit or a field of a date, such as "minute" for "MINS"."""
+    word = word.lower()
+    return _UNITS.get(word) or _UNITS.get(word.removesuffix("s"), word.removesuffix("s"))
+
+
+def written(node: exp.Expr) -> tuple[int, str] | None:
+    """Return the amount and the unit of a constant such as `INTERVAL '15 minutes'`, or None."""
+    node = node.unnest()
+    literal = node.this if isinstance(node, exp.Interval | exp.Cast) else node
+    if not isinstance(literal, exp.Literal):
+        return None
+    found = re.fullmatch(r"(-?\d+) *([a-zA-Z]+)", f"{literal.name} {node.text('unit')}".strip())
+    if not found or (unit := unit_named(found[2])) not in MICROSECONDS | MONTHS:
+        return None
+    return int(found[1]), unit
+
+
+def interval(count: exp.Expr, unit: str, size: int = 1) -> exp.Expr:
+    """Return an interval of `count` times `size` units."""
+    if unit in MONTHS:
+        unit, size = "month", size * MONTHS[unit]
+    amount = "CAST($1 AS BIGINT) * $2"
+    if not is_a(count, "integer"):
+        amount = "CAST(CAST($1 AS DOUBLE) * $2 AS DECIMAL(30, 12))"
+    return build(f"CAST(CAST({amount} AS VARCHAR) || ' {unit}' AS INTERVAL)", count, size)
+
+
+def seconds(span: exp.Expr) -> exp.Expr:
+    """Return the length of an interval or a duration in seconds. A month counts as 30 days."""
+    if not is_a(span, "duration"):
+        return build("date_part('epoch', $1)", span)
+    # For a duration, `date_part` drops the fraction, and returns null beyond 68 years.
+    ticks = 1000 ** ("s", "ms", "us", "ns").index(type_of(span).unit)
+    return build("CAST(arrow_cast($1, 'Int64') AS DOUBLE) / $2", span, ticks)
+
+
+@rule(exp.Interval)
+def _interval(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Translate `INTERVAL (n) DAY`, and the one unit that DataFusion lacks."""
+    unit = unit_named(node.text("unit"))
+    if unit == "quarter" or (unit in MICROSECONDS | MONTHS and not node.this.is_string):
+        return interval(node.this, unit)
+    return None
+
+
+@rule(exp.Mul, exp.Div)
+def _scaled(node: exp.Expr, context: Context) -> exp.Expr | None:
+    span, factor = node.this, node.expression
+    if isinstance(node, exp.Mul) and is_a(factor, "interval", "duration"):
+        span, factor = factor, span
+    if not is_a(span, "interval", "duration") or not is_a(factor, "number", "null"):
+        return None
+    times = f"{'*' if isinstance(node, exp.Mul) else '/'} CAST($2 AS DOUBLE)"
+    if is_a(span, "duration"):
+        count = f"CAST(round(arrow_cast($1, 'Int64') {times}) AS BIGINT)"
+        return build(f"arrow_cast({count}, $3)", span, factor, f"Duration({type_of(span).unit})")
+    constant = written(span)
+    # This form is faster than the general one, and evaluates a random factor only once.
+    if constant and isinstance(node, exp.Mul) and (is_a(factor, "integer") or is_volatile(factor)):
+        return interval(factor, constant[1], constant[0])
+    # The fraction of a month is carried into days, and that of a day into microseconds.
+    months = f"(date_part('year', $1) * 12 + date_part('month', $1)) {times}"
+    days = f"date_part('day', $1) {times} + round({months} % 1 * 30, 9)"
+    clock = "date_part('hour', $1) * 3600e6 + date_part('minute', $1) * 60e6"
+    rest = f"round(({clock} + date_part('microsecond', $1)) {times} + ({days}) % 1 * 86400e6)"
+    return build(
+        f"CAST(CAST({months} AS BIGINT) || ' months ' || CAST({days} AS BIGINT) || ' days ' "
+        f"|| CAST({rest} AS BIGINT) || ' microseconds' AS INTERVAL)",
+        span,
+        factor,
+    )
+
+
+@rule(exp.Add, exp.Sub)
+def _date_and_duration(node: exp.Expr, context: Context) -> None:
+    for one, other in ((node.this, node.expression), (node.expression, node.this)):
+        if is_a(one, "date") and is_a(other, "duration"):
+            one.replace(timestamp(one))
+
+
+@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+def _comparison(node: exp.Expr, context: Context) -> None:
+    """Compare spans by their length in seconds."""
+    sides = list(node.iter_expressions())
+    if not any(is_a(side, "interval", "duration") for side in sides[:3]):
+        return
+    if node.args.get("query") or not all(
+        is_a(side, "interval", "duration", "text", "null") for side in sides
+    ):
+        return
+    for side in sides:
+        span = cast(side.copy(), "INTERVAL") if is_a(side, "text", "null") else side.copy()
+        # Rounding gives equal spans the same float, whatever their types.
+        side.replace(build("round($1, 9)", seconds(span)))

@@ -1,0 +1,199 @@
+"""Translates the functions that write and read dates by a pattern, and `to_char` of numbers.
+
+DataFusion's own functions keep chrono's meaning for patterns with `%`. A pattern without `%` is
+PostgreSQL's or Spark's. One that is neither is refused, because DataFusion would return the
+pattern itself for every row.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build
+from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.functions.calls import Call, function
+from grid.data.sql.language.functions.dates import patterns
+from grid.data.sql.language.functions.dates.patterns import PatternError, Piece
+from grid.data.sql.language.functions.dates.timestamps import date, moment, timestamp
+
+_SPARK_NAMES = ("date_format", "from_unixtime", "unix_timestamp", "to_unix_timestamp")
+_ZONE = re.compile(r"[+-][\d:]+|(?!YY|MM|DD|HH|EEE)[A-Z][\w/+-]+")
+
+
+@contextlib.contextmanager
+def _explaining(call: Call, pattern: exp.Expr) -> Iterator[None]:
+    """Raise SqlError unless `pattern` is a constant that the block can translate."""
+    if not pattern.is_string:
+        raise call.error(f"the pattern of {call.name} must be a constant in quotes")
+    try:
+        yield
+    except PatternError as error:
+        others = "" if "str" in call.name else ", 'YYYY-MM-DD HH24:MI:SS' or 'yyyy-MM-dd HH:mm:ss'"
+        raise call.error(
+            f"{call.name} can't use '{error}' in the pattern '{pattern.name}'. "
+            f"Write a pattern like '%Y-%m-%d %H:%M:%S'{others}"
+        ) from None
+
+
+def _pieces(call: Call, pattern: str) -> list[Piece]:
+    """Return the pieces of `pattern`, in the first dialect that can read it."""
+    if "%" in pattern or "str" in call.name:
+        return list(patterns.duckdb(pattern))
+    first, second = patterns.postgres, patterns.spark
+    # PostgreSQL's patterns are written in one case, and Spark's use both.
+    if call.name in _SPARK_NAMES or pattern not in (pattern.lower(), pattern.upper()):
+        first, second = second, first
+    try:
+        return list(first(pattern))
+    except PatternError as error:
+        try:
+            return list(second(pattern))
+        except PatternError as other:
+            raise (other if "YY" in pattern and second is patterns.postgres else error) from None
+
+
+def _written(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
+    with _explaining(call, pattern):
+        return patterns.write(moment(call, value), _pieces(call, pattern.name))
+
+
+@function("strftime")
+def _strftime(call: Call) -> exp.Expr:
+    value, pattern = call.plain(2)
+    if value.is_string and ("%" in value.name or not pattern.is_string):
+        value, pattern = pattern, value
+    return _written(call, value, pattern)
+
+
+@function("to_char", "date_format")
+def _to_char(call: Call) -> exp.Expr | None:
+    value, pattern = call.plain(2)
+    if is_a(value, "number") and call.name == "to_char":
+        return _number(call, value, pattern)
+    if is_a(value, "duration", "interval"):
+        if pattern.name.lower() in ("pretty", "iso8601"):
+            return None
+        raise call.error(f"{call.name} can't format an interval. Use extract(hour FROM …)")
+    if not pattern.is_string:
+        # SQL has no function that raises an error, but a failed cast shows its text.
+        problem = "$2 || ' has no % directive, which a pattern needs unless it is a constant'"
+        failure = f"CAST(CAST(CASE WHEN strpos($2, '%') = 0 THEN {problem} END AS INT) AS VARCHAR)"
+        template = f"to_char($1, coalesce({failure}, $2))"
+        return build(template, moment(call, value), cast(pattern, "VARCHAR"))
+    if "%" in pattern.name:
+        return patterns.to_char(moment(call, value), pattern.name)
+    return _written(call, value, pattern)
+
+
+def _number(call: Call, value: exp.Expr, pattern: exp.Expr) -> exp.Expr:
+    """Write a number as PostgreSQL does. Digits that don't fit the pattern all become `#`."""
+    text = pattern.name.upper().replace("G", ",").replace("D", ".") if pattern.is_string else ""
+    found = re.fullmatch(r"(FM)?([90]+|[90]{1,3}(?:,[90]{3})+)(?:\.([90]+))?", text)
+    if not found:
+        raise call.error(
+            "to_char of a number takes a pattern like '999.99', '000' or 'FM9,999.00'. "
+            "If the number is a date, convert it with to_date or to_timestamp first"
+        )
+    fill, whole, places = found[1], found[2], found[3] or ""
+    digits = whole.replace(",", "")
+    least = max(len(digits.lstrip("9")), 0 if places else 1)
+    rounded = f"CAST(round($1, {len(places)}) AS DECIMAL(38, {len(places)}))"
+    exact = f"CAST(abs({rounded}) AS VARCHAR)"
+    sql = f"ltrim(split_part({exact}, '.', 1), '0')"
+    fits = f"length({sql}) <= {len(digits)}"
+    sql = f"lpad({sql}, greatest(length({sql}), {least}), '0')"
+    if "," in whole:
+        sql = f"ltrim(reverse(regexp_replace(reverse({sql}), '([0-9]{{3}})', '\\1,', 'g')), ',')"
+    if places:
+        optional = len(places) - len(places.rstrip("9")) if fill else 0
+        sql += f" || '.' || regexp_replace(split_part({exact}, '.', 2), '0{{0,{optional}}}$', '')"
+    overflow = re.sub("[90]", "#", text.removeprefix("FM"))
+    sql = f"CASE WHEN {fits} THEN {sql} WHEN $1 IS NOT NULL THEN '{overflow}' END"
+    sql = f"CASE WHEN {rounded} < 0 THEN '-' ELSE '' END || {sql}"
+    return build(sql if fill else f"lpad({sql}, {len(text) + 1})", value)
+
+
+def _digits(value: exp.Expr) -> exp.Expr:
+    return cast(cast(value, "BIGINT") if is_a(value, "number") else value, "VARCHAR")
+
+
+def _parsed(call: Call, value: exp.Expr, pattern: exp.Expr, is_strict: bool) -> exp.Expr:
+    """Return the timestamp in the text `value`. A mismatch is an error if `is_strict`, or null."""
+    text = _digits(value)
+    with _explaining(call, pattern):
+        iso, matches = patterns.read(text, _pieces(call, pattern.name), "to_date" in call.name)
+    if not is_strict:
+        return build("TRY_CAST($1 AS TIMESTAMP(6))", iso)
+    # The failed cast shows this text. `concat` skips nulls like `coalesce`, but lets DataFusion
+    # match the regular expression only once.
+    problem = f" does not match the pattern {pattern.name}"
+    either = "nullif(concat($1, CASE WHEN NOT $2 THEN $3 || $4 END), '')"
+    return build(f"CAST({either} AS TIMESTAMP(6))", iso, matches, text, problem)
+
+
+@function("strptime", "try_strptime")
+def _strptime(call: Call) -> exp.Expr:
+    value, given = call.plain(2)
+    *others, last = (given.expressions if isinstance(given, exp.Array) else None) or [given]
+    result = _parsed(call, value.copy(), last, call.name == "strptime")
+    for each in reversed(others):
+        result = build("coalesce($1, $2)", _parsed(call, value.copy(), each, False), result)
+    return result
+
+
+def _suits_chrono(pattern: exp.Expr) -> bool:
+    """Return whether DataFusion reads times by `pattern` correctly.
+
+    It fails if the pattern has no day, and drops the hour if the pattern has no minutes.
+    """
+    if not pattern.is_string:
+        return True
+    letters = set(re.findall(r"%[-_0]?(.)", pattern.name))
+    lacks_day = bool(letters) and letters <= set("YymbB")
+    lacks_minutes = bool(letters & set("HI")) and "M" not in letters
+    return bool(letters) and not lacks_day and not lacks_minutes
+
+
+@function("to_date", "to_timestamp", "try_to_date", "try_to_timestamp")
+def _to_time(call: Call) -> exp.Expr | None:
+    is_day, is_strict = call.name.endswith("date"), not call.name.startswith("try")
+    if not call.arguments:
+        return None
+    value, *rest = call.arguments
+    if not rest or is_a(value, "date", "timestamp"):
+        if not is_strict:
+            return build(f"TRY_CAST($1 AS {'DATE' if is_day else 'TIMESTAMP(6)'})", value)
+        if is_day:
+            return date(value) if is_a(value, "integer") else None
+        return timestamp(value) if is_a(value, "date") else None
+    is_number = is_a(value, "number")
+    is_plain = is_number and re.fullmatch("(%[YymdHMS])+", rest[0].name)
+    if is_strict and not is_plain and (rest[1:] or _suits_chrono(rest[0])):
+        # DataFusion would ignore the pattern, and count days or seconds since 1970.
+        if is_number:
+            value.replace(_digits(value.copy()))
+        return None
+    result = _parsed(call, value, call.plain(2)[1], is_strict)
+    return cast(result, "DATE") if is_day else result
+
+
+@function("unix_timestamp", "to_unix_timestamp")
+def _unix_timestamp(call: Call) -> exp.Expr:
+    value, *rest = call.plain(0, 1, 2) or [build("now()")]
+    if rest and not is_a(value, "date", "timestamp"):
+        value = _parsed(call, value, rest[0], is_strict=True)
+    return build("to_unixtime($1)", moment(call, value))
+
+
+@function("from_unixtime")
+def _from_unixtime(call: Call) -> exp.Expr | None:
+    """Translate Spark's form, whose second argument is a pattern. DataFusion's is a time zone."""
+    seconds, *rest = call.plain(1, 2)
+    time = build("from_unixtime(CAST($1 AS BIGINT))", seconds.copy())
+    if not rest:
+        return time
+    return None if _ZONE.fullmatch(rest[0].name) else _written(call, time, rest[0])

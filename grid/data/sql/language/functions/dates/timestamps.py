@@ -1,0 +1,245 @@
+"""Chooses the unit and the time zone of timestamps, in casts and wherever two times meet.
+
+DataFusion counts nanoseconds since 1970 in 64 bits, which reach only from 1677 to 2262. It uses
+that unit for `now()` and the type TIMESTAMP, and converts a date or a string to it before comparing
+that with a timestamp. Tables often hold 9999-12-31 for "no end", so we use microseconds instead.
+Nanoseconds are kept where a table has them, and in constants that meet no column.
+
+A cast to a number reveals the unit. An expression that has `meta["was_nanoseconds"]` is therefore
+converted back before such a cast, so that `(b - a)::BIGINT / 1e9` gives what DataFusion gives.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from sqlglot import exp
+
+from grid.data.sql.language.coercions import with_seconds
+from grid.data.sql.language.dialect import build
+from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.functions.calls import Call, function
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.scopes import Field
+from grid.data.sql.language.tree import COMPARISONS, is_constant
+
+NANOSECOND_YEARS = range(1678, 2262)
+"""The years that a timestamp in nanoseconds can hold completely."""
+UTC_NAMES = ("", "UTC", "+00:00")
+"""The usual zones of timestamps whose local time is UTC. "" stands for no zone."""
+_CHOICES = frozenset({"coalesce", "ifnull", "nvl", "nullif", "greatest", "least"})
+"""The functions that convert all their arguments to one type."""
+_TYPE = re.compile(r"datetime|timestamp(tz|_ntz|\s+with(out)?\s+time\s+zone)?", re.IGNORECASE)
+
+
+def unit_of(node: exp.Expr) -> str:
+    """Return the unit of a timestamp, such as "us", or "" if `node` has another type."""
+    return str(getattr(type_of(node), "unit", "")) if is_a(node, "timestamp") else ""
+
+
+def zone_of(node: exp.Expr) -> str:
+    """Return the time zone of a timestamp, or "" if `node` has none."""
+    return getattr(type_of(node), "tz", None) or ""
+
+
+def timestamp(node: exp.Expr, unit: str = "us", zone: str = "") -> exp.Expr:
+    """Return a copy of `node` that is cast to a timestamp.
+
+    A value without a zone is taken as the local time in `zone`. A value that loses its zone becomes
+    the time in UTC.
+    """
+    kind = f'Timestamp({unit}, "{zone}")' if zone else f"Timestamp({unit})"
+    return build("arrow_cast($1, $2)", with_seconds(node) or node.copy(), kind)
+
+
+def moment(call: Call, node: exp.Expr) -> exp.Expr:
+    """Return a copy of an argument that must be a time, with text converted to a timestamp.
+
+    Raises SqlError for a number, which could be a count of days or seconds, or digits of a date.
+    """
+    if is_a(node, "number"):
+        raise call.error(
+            f"{call.name} takes a date or a timestamp, not a number. "
+            "Convert it with to_date(n, '%Y%m%d') or to_timestamp(seconds)"
+        )
+    return timestamp(node) if is_a(node, "text", "null") else node.copy()
+
+
+def date(node: exp.Expr, keyword: str = "CAST") -> exp.Expr:
+    """Return `node` cast to a date. A number such as 20240131 is read as year, month and day."""
+    if not is_a(node, "integer"):
+        return build(f"{keyword}($1 AS DATE)", node)
+    # Other numbers count days since 1970. With eight digits, that would be after the year 29,000.
+    return build(
+        f"CASE WHEN $1 BETWEEN 10000000 AND 99999999 THEN {keyword}(CAST($1 AS VARCHAR) AS DATE) "
+        f"ELSE {keyword}($1 AS DATE) END",
+        node,
+    )
+
+
+def _is_far(node: exp.Expr) -> bool:
+    """Return whether `node` is a constant with a date that nanoseconds can't hold."""
+    years = (re.match(r"(\d{4})-\d", each.name) for each in node.find_all(exp.Literal))
+    return is_constant(node) and any(
+        year and int(year[1]) not in NANOSECOND_YEARS for year in years
+    )
+
+
+def _is_fine(node: exp.Expr) -> bool:
+    """Return whether the value of `node` may have digits beyond the microseconds."""
+    if is_constant(node):
+        return any(re.search(r":\d\d\.\d{7}", each.name) for each in node.find_all(exp.Literal))
+    return unit_of(node) == "ns" and any(
+        _is_stored(each.meta.get("field")) for each in node.find_all(exp.Column)
+    )
+
+
+def _is_stored(field: Field | None) -> bool:
+    """Return whether `field` may come from a table, unlike `t` in `(SELECT now() AS t)`."""
+    if field and field.item:
+        return not is_constant(field.item) or _is_fine(field.item)
+    return not field or not field.inputs or any(map(_is_stored, field.inputs))
+
+
+def _is_utc(node: exp.Expr) -> bool:
+    """Return whether `node` is an instant that DataFusion gives no zone, such as `now()`."""
+    return is_constant(node) and any(
+        isinstance(each, exp.CurrentTimestamp)
+        or (isinstance(each, exp.Anonymous) and each.name.lower() in ("now", "current_timestamp"))
+        or (isinstance(each, exp.DataType) and each.is_type("timestamptz"))
+        for each in node.walk()
+    )
+
+
+def align(sides: Sequence[exp.Expr]) -> None:
+    """Convert the times among `sides` in place, so that DataFusion needs no nanoseconds for them.
+
+    Nothing happens unless one of them is a timestamp. Text is taken to be a timestamp too.
+    """
+    if not any(is_a(side, "timestamp") for side in sides):
+        return
+    is_far = any(map(_is_far, sides))
+    column_units = {unit_of(side) for side in sides if not is_constant(side)}
+    is_coarse = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
+    unit = "us" if is_far or (is_coarse and not any(map(_is_fine, sides))) else "ns"
+    # DataFusion compares a date with the time in UTC, and text with the local time.
+    has_date = any(is_a(side, "date") for side in sides)
+    zone = "" if has_date else next(filter(None, map(zone_of, sides)), "")
+    for side in sides:
+        if is_a(side, "date", "text") or (has_date and zone_of(side)):
+            side.replace(timestamp(side, unit, zone))
+        elif zone and unit_of(side) and not zone_of(side) and _is_utc(side):
+            side.replace(timestamp(timestamp(side, unit, "UTC"), unit, zone))
+        elif unit_of(side) == "ns" != unit:
+            side.replace(timestamp(side, unit, zone_of(side)))
+
+
+@rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
+def _comparison(node: exp.Expr, context: Context) -> None:
+    if node.args.get("query") or isinstance(node.args.get("expression"), exp.Any | exp.All):
+        return
+    sides = list(node.iter_expressions())
+    if not any(is_a(side, "date", "timestamp") for side in sides[:3]):
+        return
+    for side in sides:
+        if is_a(side, "number"):
+            raise context.error(
+                "a date can't be compared with a number. Put a date in quotes: '2024-01-31'", side
+            )
+    align(sides)
+
+
+@rule(exp.Sub)
+def _difference(node: exp.Expr, context: Context) -> None:
+    sides = node.this, node.expression
+    if all(is_a(side, "date", "timestamp", "text") for side in sides):
+        node.meta["was_nanoseconds"] = any(
+            unit_of(side) in ("", "ns") or side.unnest().meta.get("was_nanoseconds")
+            for side in sides
+        )
+        align(sides)
+
+
+@rule(exp.Anonymous)
+def _choice(node: exp.Expr, context: Context) -> None:
+    if node.name.lower() in _CHOICES:
+        align(list(node.expressions))
+
+
+@function("if", "iff", "iif")
+def _if(call: Call) -> None:
+    align(call.arguments[1:])
+
+
+@rule(exp.Case)
+def _case(node: exp.Expr, context: Context) -> None:
+    values = [*(each.args["true"] for each in node.args["ifs"]), node.args.get("default")]
+    align([each for each in values if each])
+
+
+@rule(exp.Union)
+def _union(node: exp.Expr, context: Context) -> None:
+    definitions = node.find_ancestor(exp.With)
+    is_recursive = definitions and definitions.args.get("recursive")
+    if isinstance(node.parent, exp.Union) or node.args.get("by_name") or is_recursive:
+        return
+    parts = node.dfs(lambda each: not isinstance(each, exp.Union | exp.Subquery))
+    rows = [each.expressions for each in parts if isinstance(each, exp.Select)]
+    for items in zip(*rows, strict=False):
+        # A union of timestamps and text is text.
+        if all(isinstance(each, exp.Alias) and not is_a(each, "text") for each in items):
+            align([each.this for each in items])
+
+
+@rule(exp.Values)
+def _values(node: exp.Expr, context: Context) -> None:
+    for column in zip(*(row.expressions for row in node.expressions), strict=False):
+        if any(isinstance(each, exp.Cast) and _is_far(each) for each in column):
+            align(column)
+
+
+@rule(exp.Cast, exp.TryCast)
+def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
+    value, kind = node.this, node.args["to"]
+    if kind.is_type("date") and is_a(value, "integer"):
+        return date(value, "TRY_CAST" if isinstance(node, exp.TryCast) else "CAST")
+    if kind.is_type(*exp.DataType.NUMERIC_TYPES) and value.unnest().meta.get("was_nanoseconds"):
+        if is_a(value, "duration"):
+            node.set("this", build("arrow_cast($1, 'Duration(ns)')", value))
+        elif is_a(value, "timestamp"):
+            node.set("this", timestamp(value, "ns", zone_of(value)))
+    if not _TYPE.fullmatch(kind.meta.get("text", "")):
+        return None
+    is_instant = kind.is_type("timestamptz")
+    if value.unnest().meta.get("is_local") and not is_instant:
+        value = build("to_local_time($1)", value)
+    if not is_a(value, "date", "timestamp", "text"):
+        return None
+    is_near = is_constant(value) and not _is_far(value)
+    node.set("this", value)
+    digits = 9 if is_near or unit_of(value) == "ns" else 6
+    kind.meta["text"] = f"TIMESTAMP{'TZ' * is_instant}({digits})"
+    node.meta["was_nanoseconds"] = True
+    return None
+
+
+@rule(exp.AtTimeZone)
+def _at_time_zone(node: exp.Expr, context: Context) -> exp.Expr | None:
+    value, zone = node.this, node.args["zone"]
+    if not zone.is_string or not is_a(value, "date", "timestamp", "text"):
+        return None
+    unit = "ns" if unit_of(value) == "ns" else "us"
+    if not zone_of(value) and _is_utc(value):
+        value = timestamp(value, unit, "UTC")
+    result = timestamp(value, unit, zone.name)
+    # In other engines, the result has no zone, so casting it to TIMESTAMP keeps the local time.
+    result.meta["is_local"] = bool(zone_of(value))
+    return result
+
+
+@rule(exp.Like, exp.ILike)
+def _like(node: exp.Expr, context: Context) -> None:
+    """Match a date or a timestamp as the text that a result shows, as in `day LIKE '2024-%'`."""
+    if is_a(node.this, "date", "timestamp"):
+        node.set("this", build("replace($1, 'T', ' ')", cast(node.this, "VARCHAR")))
