@@ -112,3 +112,4 @@ SELECT id FROM a WHERE NOT (k IN (1, 2) AND k IN (3, 4))
 SELECT id FROM a WHERE k NOT IN (1, 2, 5, 7) OR k NOT IN (3, 4, 8, 9)
 SELECT a.id FROM a JOIN b ON a.k = b.k ORDER BY b.id DESC, -a.id LIMIT 20
 SELECT k, a.id, b.id, c.id FROM a FULL JOIN b USING (k) FULL JOIN b c USING (k) WHERE k > 8
+SELECT -(v + 1), (v + 1) * 2 - 1, sum(id + v + 1) + 1 FROM a GROUP BY v + 1

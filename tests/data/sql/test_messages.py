@@ -26,10 +26,12 @@ def nested(count):
     [
         "SELECT max(id) FROM t WHERE " + " OR ".join(f"id = {n}" for n in range(3000)),
         "SELECT max" + "(" * parsing.BRACKETS_MAX + "id" + ")" * parsing.BRACKETS_MAX + " FROM t",
+        "SELECT max(id" + " + id - id" * 100 + ") FROM t",
+        "SELECT max(id) FROM " + "(SELECT id * 1 + 0 AS id FROM " * 30 + "t" + ")" * 30,
         nested(parsing.SUBQUERIES_MAX),
         chain(parsing.STEPS_MAX),
     ],
-    ids=["or", "brackets", "subqueries", "with"],
+    ids=["or", "brackets", "long sum", "steps", "subqueries", "with"],
 )
 @pytest.mark.long
 def test_query_at_the_limits_is_answered(text):

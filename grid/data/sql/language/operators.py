@@ -18,6 +18,7 @@ from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field, matching
+from grid.data.sql.language.tree import in_aggregate
 
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
@@ -52,7 +53,9 @@ def _arithmetic(node: exp.Expr, context: Context) -> exp.Expr | None:
 @rule(exp.Neg)
 def _negation(node: exp.Expr, context: Context) -> exp.Expr | None:
     if _exact(node) is None and is_a(node.this, "integer"):
-        return _checked(exp.Sub(this=exp.Literal.number(0), expression=operand(node.this)))
+        difference = exp.Sub(this=exp.Literal.number(0), expression=operand(node.this))
+        difference.parent = node.parent
+        return _checked(difference)
     return None
 
 
@@ -75,6 +78,8 @@ def _bits(node: exp.Expr) -> int:
 
 def _checked(node: exp.Expr) -> exp.Expr:
     """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
+    import pyarrow as pa
+
     one, other = _bits(node.this), _bits(node.expression)
     bits = one + other if isinstance(node, exp.Mul) else max(one, other) + 1
     if bits < 64:
@@ -85,8 +90,28 @@ def _checked(node: exp.Expr) -> exp.Expr:
     if not is_a(node, "integer"):
         return node
     kind = "BIGINT UNSIGNED" if is_a(node, "uint64") else "BIGINT"
-    wide = type(node)(this=cast(node.this, "DECIMAL(20, 0)"), expression=node.expression)
-    return cast(wide, kind)
+    left, right = _unchecked(node.this), _unchecked(node.expression)
+    wide = type(node)(
+        this=left or cast(node.this, f"DECIMAL({DIGITS_MAX}, 0)"),
+        expression=right or node.expression,
+    )
+    # The time that DataFusion takes to plan nested casts and operators triples with each level,
+    # unless a function call lies between them. `greatest` returns its only argument.
+    checked = call("greatest", cast(wide, kind))
+    checked.meta["is_checked"] = True
+    checked.meta["field"] = Field("", type=pa.uint64() if "UNSIGNED" in kind else pa.int64())
+    return checked
+
+
+def _unchecked(node: exp.Expr) -> exp.Expr | None:
+    """Return the decimal value of an operand that `_checked` has made, so that a long sum is cast
+    back only once. Return None for any other operand, or if it may be a key of GROUP BY.
+    """
+    select = node.find_ancestor(exp.Select)
+    may_be_key = select and select.args.get("group") and not in_aggregate(node)
+    if may_be_key or not node.unnest().meta.get("is_checked"):
+        return None
+    return operand(node.unnest().expressions[0].this)
 
 
 @rule(exp.Div, exp.IntDiv)
