@@ -57,6 +57,8 @@ def _copy(field: Field) -> None:
         return
     copy = Field(f"{field.name} (copy)", field.inputs, type=field.type, table=field.table)
     value = build("CASE WHEN random() >= 0 THEN $1 END", field.reference())
+    # This call can't change the result, so other rules may repeat it.
+    next(value.find_all(exp.Anonymous)).meta["is_inert"] = True
     inner = exp.Select(expressions=[exp.Star(), exp.Alias(this=value, alias=identifier(copy.name))])
     outer = exp.Subquery(this=inner, alias=exp.TableAlias(this=identifier(field.table)))
     table.replace(outer)

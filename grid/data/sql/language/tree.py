@@ -67,7 +67,8 @@ def in_aggregate(node: exp.Expr) -> bool:
 
 def is_volatile(node: exp.Expr) -> bool:
     """Return whether evaluating `node` twice may give two values."""
-    return any(each.name.lower() in VOLATILE for each in node.find_all(exp.Anonymous))
+    calls = node.find_all(exp.Anonymous)
+    return any(each.name.lower() in VOLATILE and "is_inert" not in each.meta for each in calls)
 
 
 def is_constant(node: exp.Expr) -> bool:

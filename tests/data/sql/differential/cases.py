@@ -24,7 +24,11 @@ from tests.data.sql.differential.queries import Generator
 
 SEEDS_PER_DATA_SET = 20
 """This many consecutive seeds share their tables, which makes a case cheaper."""
-PLANS = ("one thread",) * 4 + ("two threads",) * 4 + ("stages", "stages with shuffled joins")
+PLANS = (
+    ("one thread",) * 4
+    + ("two threads",) * 4
+    + ("stages", "stages with shuffled joins", "stages with little memory")
+)
 ROWS_SHOWN = 6
 EQUAL, REFUSED, DUCKDB_REFUSED = "equal", "refused by us", "refused by DuckDB"
 DIFFERENT, FAILED = "different", "internal error"
@@ -117,6 +121,9 @@ def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...
         contextlib.redirect_stderr(io.StringIO()),
     ):
         used = {name: path for name, path in paths.items() if re.search(rf"(?i)\b{name}\b", text)}
+        if "memory" in plan:
+            # `grid.sql` plans like this after a task has run out of memory.
+            return list(query._run(text, query._tables(text, used), frugal=True))
         return list(grid.sql(text, **used))
 
 

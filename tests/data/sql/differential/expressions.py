@@ -31,6 +31,8 @@ GENERIC = (
     "CASE WHEN {bool} THEN {T} END",
     "CASE WHEN {bool} THEN {T} ELSE {T} END",
     "CASE {U} WHEN {U} THEN {T} WHEN {U!r} THEN NULL ELSE {T} END",
+    "if({bool}, {T}, {T})",
+    "ifnull({T}, {T})",
     "greatest({T}, {T})",
     "least({T}, {T})",
 )
@@ -51,6 +53,9 @@ SCALARS = {
         "try_cast({text} AS INTEGER)",
         "extract(month FROM {date})",
         "({date} - {date})",
+        "len({text})",
+        "sign({int})",
+        "CAST(trunc({decimal}) AS INTEGER)",
     ),
     "wide": (
         "({wide} + {wide})",
@@ -75,6 +80,8 @@ SCALARS = {
         "floor({float})",
         "round({float})",
         "CAST({int} AS DOUBLE)",
+        "CASE WHEN {bool} THEN {int} ELSE {float} END",
+        "coalesce({int}, {float})",
     ),
     "decimal": (
         "({decimal} + {decimal})",
@@ -84,6 +91,7 @@ SCALARS = {
         "abs({decimal})",
         "round({decimal}, 1)",
         "ceil({decimal})",
+        "CASE WHEN {bool} THEN {int} ELSE {decimal} END",
     ),
     "text": (
         "({text} || {text})",
@@ -92,6 +100,9 @@ SCALARS = {
         "trim({text})",
         "substr({text}, 2)",
         "left({text}, 1)",
+        "concat_ws('-', {text}, {text})",
+        "split_part({text}, ' ', 1)",
+        "regexp_extract({text}, '[ab]+')",
         "replace({text}, 'a', {text})",
         "CAST({int} AS VARCHAR)",
         "CAST({date} AS VARCHAR)",
@@ -120,10 +131,12 @@ SCALARS = {
         "({U} {no}IN ({U!r}, NULL))",
         "({text} {no}LIKE 'a%')",
         "({text} {no}LIKE '%')",
+        "contains({text}, {text})",
+        "starts_with({text}, 'a')",
         "({text} {no}ILIKE '_b')",
     ),
 }
-_ANY_AGGREGATE = ("min({T})", "max({T})")
+_ANY_AGGREGATE = ("min({T})", "max({T})") * 2 + ("quantile_disc({T}, 0.5)",)
 _SUMS = ("sum({T})", "sum({T})", "sum(DISTINCT {T})", "sum({T}) FILTER (WHERE {bool})")
 AGGREGATES = {
     "int": (
@@ -134,9 +147,10 @@ AGGREGATES = {
         "count({U})",
         "count(DISTINCT {U})",
         "count(*) FILTER (WHERE {bool})",
+        "count_if({bool})",
     ),
     "wide": (*_ANY_AGGREGATE, *_SUMS),
-    "float": (*_ANY_AGGREGATE, *_SUMS, "avg({int})", "avg({float})"),
+    "float": (*_ANY_AGGREGATE, *_SUMS, "avg({int})", "avg({float})", "median({int})"),
     "decimal": (*_ANY_AGGREGATE, *_SUMS),
     "text": _ANY_AGGREGATE,
     "date": _ANY_AGGREGATE,

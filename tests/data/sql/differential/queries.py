@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -13,6 +14,9 @@ from tests.data.sql.differential.expressions import KINDS, Leaf
 
 JOINS = ("JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN")
 SET_OPERATIONS = ("UNION", "UNION ALL", "UNION ALL", "INTERSECT", "EXCEPT")
+NARROWER = {"wide": "int", "float": "int", "decimal": "int"}
+NAMESAKES = {"int": "k", "text": "s"}
+"""The aliases that hide a column of the same kind."""
 DIRECTIONS = ("", "", "", " DESC", " DESC", " NULLS FIRST", " DESC NULLS FIRST")
 FRAMES = (
     "",
@@ -26,6 +30,8 @@ POSITIONAL = (
     "first_value({T})",
     "last_value({T})",
     "nth_value({T}, 2)",
+    "lag({T} IGNORE NULLS)",
+    "last_value({T} IGNORE NULLS)",
 )
 """The window functions that need a total order."""
 
@@ -80,6 +86,10 @@ class Generator:
             body = self.query(["int", *self.kinds()], 0)
             prefix = f"WITH {self.cased('cte')} AS ({body.text}) "
             self.tables = {"cte": body.columns, "a": self.tables["a"]}
+        if self.chance(0.05):
+            source, scope = self.joined(1, self.random.choice((1, 2)))
+            where = f" WHERE {self.value('bool', scope)}" * self.chance(0.5)
+            return Query(f"{prefix}{'SELECT * ' * self.chance(0.7)}FROM {source}{where}", {})
         query = self.query(self.kinds(), self.random.choice((1, 1, 2)))
         return query._replace(text=prefix + query.text)
 
@@ -87,7 +97,8 @@ class Generator:
         text, columns, is_sorted = self.select(kinds, depth)
         if not is_sorted and self.chance(0.12):
             for _ in range(self.random.choice((1, 1, 2))):
-                other = self.select(kinds, depth - 1)
+                others = [NARROWER.get(each, each) if self.chance(0.3) else each for each in kinds]
+                other = self.select(others, depth - 1)
                 right = f"({other.text})" if other.is_sorted or self.chance(0.3) else other.text
                 text += f" {self.random.choice(SET_OPERATIONS)} {right}"
             if is_sorted := self.chance(0.4):
@@ -124,13 +135,19 @@ class Generator:
     def joined(self, depth: int, joins: int, taken: Sequence[str] = ()) -> tuple[str, Scope]:
         text, left = self.relation(depth, taken)
         for remaining in reversed(range(joins)):
-            other, right = self.relation(depth, [*taken, *(each.table for each in left.columns)])
+            used = [*taken, *(each.table for each in left.columns)]
+            other, right = self.relation(depth, used)
+            if self.chance(0.05):
+                third, last = self.relation(0, [*used, right.columns[0].table])
+                pair = Scope(right.columns + last.columns, None)
+                on = self.link(right, last, pair)
+                other, right = f"({other} {self.random.choice(JOINS)} {third} ON {on})", pair
             both = Scope(left.columns + right.columns, left.keys and right.keys)
             both.keys = both.keys and left.keys + right.keys
             names = [each.name for each in right.columns]
             both.merged = left.merged - set(names)
             common = [name for name in names if any(each.name == name for each in left.columns)]
-            usable = [name for name in common if left.is_unique(name)]
+            usable = [name for name in common if left.is_unique(name) and right.is_unique(name)]
             join, form = self.random.choice(JOINS), self.random.random()
             if form < 0.06 and common and usable == common:
                 text += f" NATURAL {join} {other}"
@@ -195,7 +212,8 @@ class Generator:
     def key(self, kind: str, scope: Scope) -> str:
         """Return an expression to group or sort by. A bare literal would mean a position."""
         text = self.value(kind, scope, 1)
-        return f"coalesce({text}, NULL)" if text in expressions.LITERALS[kind] else text
+        is_literal = text.strip("(- )") in (*expressions.LITERALS[kind], "15e-1", "32768")
+        return f"coalesce({text}, NULL)" if is_literal else text
 
     def aggregate(self, kind: str, scope: Scope, suffix: str = "") -> str:
         return expressions.aggregate(
@@ -209,6 +227,10 @@ class Generator:
             keys = keys * self.chance(0.6) + list(map(self.qualified, scope.keys))
             suffix = f" OVER ({over}ORDER BY {self.sort_keys(keys)}{self.random.choice(FRAMES)})"
             calls = POSITIONAL + ("row_number()", "ntile(3)") * 2 * (kind == "int")
+        elif self.chance(0.15):
+            keys = [f"CAST({self.key('int', scope)} AS BIGINT)"]
+            frame = "RANGE BETWEEN 1 PRECEDING AND 2 FOLLOWING"
+            suffix, calls = f" OVER ({over}ORDER BY {self.sort_keys(keys)} {frame})", ()
         else:
             suffix = f" OVER ({over}{f'ORDER BY {self.sort_keys(keys)}' * self.chance(0.6)})"
             calls = ("rank()", "dense_rank()") * (kind == "int")
@@ -230,7 +252,12 @@ class Generator:
 
     def scalar(self, kind: str, outer: Scope, depth: int) -> str:
         text, scope = self.inner(outer, depth)
-        return f"(SELECT {self.aggregate(kind, scope)} {text})"
+        if self.chance(0.1):
+            return f"(SELECT {self.column(scope, kind)} {text} ORDER BY 1 DESC LIMIT 1)"
+        total = self.aggregate(kind, scope)
+        if self.chance(0.2):
+            total = f"coalesce({total}, {expressions.literal(self.random, kind)})"
+        return f"(SELECT {total} {text}{' HAVING count(*) < 2' * self.chance(0.1)})"
 
     def membership(self, outer: Scope, depth: int) -> str:
         text, scope = self.inner(outer, depth)
@@ -239,19 +266,23 @@ class Generator:
         forms = ("{no}EXISTS", "{no}EXISTS", "{T} {no}IN", "{T} {no}IN", "{T} {op} ANY")
         form = self.random.choice((*forms, "{T} {op} ALL"))
         test = expressions.filled(self.random, form, kind, self.leaf(outer))
-        return f"({test} (SELECT {item} {text}))"
+        query = self.query([kind], 0).text if self.chance(0.15) else f"SELECT {item} {text}"
+        return f"({test} ({query}))"
 
     # SELECT
 
     def select(self, kinds: Sequence[str], depth: int) -> Query:
         source, scope = self.joined(depth, self.random.choice((0, 0, 0, 1, 1, 1, 2)))
         is_grouped = self.chance(0.3)
-        items, rest = (self.grouped if is_grouped else self.plain)(kinds, scope, depth)
-        names = [f"x{next(self.numbers)}" for _ in items]
+        names = [f"x{next(self.numbers)}" for _ in kinds]
+        if is_grouped:
+            items, rest = self.grouped(kinds, names, scope, depth)
+        else:
+            items, rest = self.plain(kinds, scope, depth)
         # An alias may be used again, by later items and by WHERE.
         reusable = [at for at, item in enumerate(items) if "SELECT" not in item]
         conditions = []
-        if self.chance(0.55):
+        if self.chance(0.45):
             conditions.append(self.value("bool", scope, 2, depth))
         for at in reusable:
             later = [each for each in range(at + 1, len(items)) if kinds[each] == kinds[at]]
@@ -262,6 +293,9 @@ class Generator:
                 break
             if self.chance(0.1):
                 conditions.append(f"{self.cased(names[at])} IS NOT NULL")
+        text = " ".join([*items, *conditions, rest]).lower()
+        if kinds[-1] in NAMESAKES and not re.search(rf"\b{names[-1]}\b", text) and self.chance(0.3):
+            names[-1] = NAMESAKES[kinds[-1]]
         if conditions:
             rest = f" WHERE {self.random.choice((' AND ', ' AND ', ' OR ')).join(conditions)}{rest}"
         listed = ", ".join(
@@ -288,29 +322,40 @@ class Generator:
         ]
         return items, f" QUALIFY {self.window('int', scope)} <= 2" if self.chance(0.06) else ""
 
-    def grouped(self, kinds: Sequence[str], scope: Scope, depth: int) -> tuple[list[str], str]:
+    def grouped(
+        self, kinds: Sequence[str], names: list[str], scope: Scope, depth: int
+    ) -> tuple[list[str], str]:
         """Return the items of a SELECT with aggregates, and the clauses after WHERE."""
+        items, keys = [], []
 
         def total(kind: str) -> str:
+            """Return an operand that has one value for each group."""
+            if depth > 0 and self.chance(0.05):
+                text, inner = self.joined(0, 0, [each.table for each in scope.columns])
+                return f"(SELECT {self.aggregate(kind, inner)} FROM {text})"
             return self.aggregate(kind, scope)
 
-        items, keys = [], []
-        for at, kind in enumerate(kinds, 1):
-            if at < len(kinds) and self.chance(0.7):
+        for at, kind in enumerate(kinds):
+            if at + 1 < len(kinds) and self.chance(0.7):
                 items.append(self.key(kind, scope))
-                keys.append((items[-1], str(at)))
+                keys.append((items[-1], str(at + 1), self.cased(names[at])))
             else:
                 items.append(expressions.expression(self.random, kind, total, self.chance(0.3)))
         form = self.random.random()
         if keys and form < 0.2:
             rest = " GROUP BY ALL"
         elif keys and form < 0.35:
-            listed = ", ".join(dict.fromkeys(text for text, _ in keys))
+            listed = ", ".join(dict.fromkeys(each[0] for each in keys))
             rest = f" GROUP BY {self.random.choice(('ROLLUP', 'CUBE'))} ({listed})"
         else:
             chosen = [self.random.choice(each) for each in keys]
             chosen += [self.key(self.random.choice(KINDS), scope)] * self.chance(0.3)
             rest = f" GROUP BY {', '.join(chosen)}" * bool(chosen)
-        if self.chance(0.25):
+            if kinds[-1] == "int" and self.chance(0.2):
+                items[-1] = f"rank() OVER (ORDER BY {self.aggregate(kinds[0], scope)})"
+        if self.chance(0.2):
             rest += f" HAVING {expressions.expression(self.random, 'bool', total, 1)}"
+        elif keys and self.chance(0.15):
+            key = self.random.choice((keys[0][0], keys[0][2]))
+            rest += f" HAVING {key} IS {'NOT ' * self.chance(0.7)}NULL"
         return items, rest

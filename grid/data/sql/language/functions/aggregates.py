@@ -44,6 +44,10 @@ def _sum(call: Call) -> exp.Expr | None:
         value.replace(cast(value.copy(), "BIGINT"))
     if not is_a(value, "integer"):
         return None
+    if call.is_distinct and call.whole.args.get("spec"):
+        # DataFusion can move such a frame only over BIGINT. Distinct 32-bit values can't overflow.
+        value.replace(cast(cast(value.copy(), "INT"), "BIGINT"))
+        return None
     kind = "BIGINT UNSIGNED" if is_a(value, "unsigned_integer") else "BIGINT"
     value.replace(cast(value.copy(), "DECIMAL(28, 0)"))
     is_huge = isinstance(value, exp.Column) and value.name in (call.context.huge or ())
