@@ -101,6 +101,12 @@ def test_sheets_and_options(capsys: pytest.CaptureFixture[str]) -> None:
     assert "read_xlsx('a.xlsx', sheet = 'Notes', skip = 0, header = true" in capsys.readouterr().err
 
 
+def test_date_before_1900_is_not_lost_silently(capsys: pytest.CaptureFixture[str]) -> None:
+    save("a.xlsx", S=[["born"], [DAY], [datetime.date(1850, 1, 1)]])
+    rows("FROM 'a.xlsx'")
+    assert "dates before 1900" in capsys.readouterr().err
+
+
 def test_text_under_the_name_of_a_workbook() -> None:
     write("a.xls", "id\tname\n1\tx\n")
     assert rows("FROM 'a.xls'") == [(1, "x")]

@@ -67,6 +67,8 @@ VALUES: list[tuple[list[str], list[Any]]] = [
     (['{"a":1}', '{"a":2,"A":3}'], [{"a": 1, "A": None}, {"a": 2, "A": 3}]),
     (["[]", "[1]", '["x",null]', "null"], [[], ["1"], ["x", None], None]),
     (['[{"n":18446744073709551615}]', "[{}]"], [[{"n": 2**64 - 1}], [{"n": None}]]),
+    (["[null,null]", '[null,{"a":null}]'], [[None, None], [None, {"a": None}]]),
+    (['{"a":' * 50 + "1" + "}" * 50], [json.loads('{"a":' * 50 + "1" + "}" * 50)]),
     (['"\\ud83d!"'], ["\ufffd!"]),
     (
         ['"2024-03-01T23:30:00.123-05:00"', '"2024-03-02T01:00:00Z"'],
@@ -82,7 +84,9 @@ VALUES: list[tuple[list[str], list[Any]]] = [
 ]
 
 
-@pytest.mark.parametrize(("texts", "values"), VALUES, ids=[" ".join(each) for each, _ in VALUES])
+@pytest.mark.parametrize(
+    ("texts", "values"), VALUES, ids=[" ".join(each)[:50] for each, _ in VALUES]
+)
 def test_values_are_the_same_in_one_block_or_many(
     texts: list[str], values: list[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +133,7 @@ def test_loss_is_told(
         ('{"a":1\n{"a":2}\n', "line 32, in the row that begins in line 31, is not valid JSON"),
         ("{'a': 1}\n", "line 31 is not valid JSON"),
         ("7\n", "line 31 has a row that is not an object"),
+        ('{"a":1,"b":' + "[" * 51 + "]" * 51 + "}", "b is nested more than 50 levels deep"),
         ('[{"a":1},', "its array is never closed"),
     ],
 )

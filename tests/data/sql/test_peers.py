@@ -68,6 +68,16 @@ def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     )
 
 
+def test_workbook_is_written_and_read_on_a_grid(three_peers: ThreePeers) -> None:
+    peer = three_peers.whole()[0]
+    runs(peer("sql", "SELECT '=1' a, 2 n", "-o", "books/a.xlsx", within_s=INSTALL_S), "")
+    assert (peer.folder / "books/a.xlsx").read_bytes().startswith(b"PK")
+    done = peer("sql", "FROM 'books'", "-o", "a.csv", within_s=INSTALL_S)
+    runs(done, "")
+    assert (peer.folder / "a.csv").read_text() == "a,n\n=1,2\n"
+    assert done.stderr.count("would run as a formula") == 1
+
+
 def test_piped_input_and_spark_files_on_a_grid(three_peers: ThreePeers) -> None:
     import duckdb
 

@@ -24,6 +24,7 @@ from grid.data.sql.reading.schemas import folded
 
 TITLE_ROWS_MAX = 10
 """The number of rows within which an empty row may set a title off from the table."""
+_DATES = {datetime.date, datetime.datetime}
 _NO_VALUE = re.compile(
     rb'<(?:\w+:)?c r="([A-Z]+\d+)"(?:[^>]* t="e"[^>]*>(?:<(?:\w+:)?f\b[^>]*>(?:[^<]*</[^>]*>)?)?'
     rb'<(?:\w+:)?v>([^<]*)|(?![^>]* t="str")[^>]*><f\b[^>]*>(?:[^<]*</f>)?(?:<v ?/>|<v></v>)?</c>)'
@@ -57,6 +58,13 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     last = [_text(cell) for row in body[-1:] for cell in row if cell is not None]
     if len(last) > 1 and csv_files.TOTAL.fullmatch(last[0].strip()):
         said["total"] = csv_files.WARNINGS["total"].format(shown(", ".join(last)))
+    for name, column in zip(names, zip(*body, strict=True), strict=False):
+        # calamine turns a negative day number into a time of day.
+        if (classes := {*map(type, column)}) & _DATES and datetime.time in classes:
+            said["early"] = (
+                f"has bare times among the dates of the column {shown(name)}. They may be dates "
+                "before 1900, which can only be read if they are stored as text"
+            )
     skip = options.get("skip", 0) + start
     said["layout"] = f"sheet = {literal(sheet)}, skip = {skip}, header = {literal(has_header)}"
     for kind, text in said.items():

@@ -23,7 +23,7 @@ from typing import Any
 
 from grid.data.sql import readers
 from grid.data.sql.readers import Chunk, CutInQuotes, Note
-from grid.data.sql.reading import columns, csv_text, json_records, notations
+from grid.data.sql.reading import columns, csv_text, json_records, notations, times
 from grid.data.sql.reading.json_records import Scanner, Tell
 from grid.data.sql.reading.options import literal
 from grid.data.sql.reading.schemas import NO_MEMBER, folded
@@ -35,6 +35,12 @@ WARNINGS = {
     "rounded": "has the integer {} among fractions, so it was rounded. To keep its digits, give "
     "its column a type, as in read_json(…, types = {{'id': 'VARCHAR'}})",
 }
+PROBE_BYTES = 32 << 10
+"""This much of a large file is parsed in advance, so that its first block need not be parsed twice
+because it has times.
+"""
+DEPTH_MAX = 50
+"""The deepest nesting of objects and arrays in a column. Arrow can't read a schema of 64 levels."""
 _LONG_INTEGER = re.compile(rb"[:,\[]\s*-?\d{16,}\s*[,\]}]")
 
 
@@ -85,7 +91,7 @@ class _Parser:
         self.scanner = Scanner(tell, self._options.get("ignore_errors", False))
         self._fields = {} if schema is None else {each.name: each for each in schema}
         self._fields = {n: each for n, each in self._fields.items() if n not in chunk.constants}
-        self._is_final = schema is not None
+        self._is_final, self._counts_lines = schema is not None, not chunk.first_line
         self._names: list[str] = [*(self._fields or self._options.get("names", ()))]
         """The columns to yield. If there are none, the rows tell."""
         self._wanted = {*map(folded, self._names or chunk.columns)}
@@ -98,7 +104,8 @@ class _Parser:
         import pyarrow as pa
 
         if (table := self._by_arrow(piece)) is not None:
-            self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
+            if self._counts_lines:
+                self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
             count, names = len(table), self._kept(table.schema.names)
             found = [self._column(name, table[name].chunk(0), {str}) for name in names]
         elif rows := [*self.scanner.rows(piece.decode(), is_last=not piece)]:
@@ -124,6 +131,9 @@ class _Parser:
 
         if not self.scanner.is_between_rows or not re.match(rb"\s*{", piece):
             return None
+        if self._known is None:
+            head = _parsed(piece[: piece.find(b"\n", PROBE_BYTES) + 1], None)
+            self._known = [] if head is None else _without_times([*head.schema])
         table = _parsed(piece, self._known)
         if table is None and self._known and not self._is_final:
             table = _parsed(piece, None)
@@ -162,6 +172,11 @@ class _Parser:
 
         field = self._fields.get(name)
         if pa.types.is_nested(values.type):
+            if _depth(values.type) > DEPTH_MAX:
+                raise ValueError(
+                    f"{name} is nested more than {DEPTH_MAX} levels deep. To read it as JSON text, "
+                    f"write read_json(…, types = {literal({name: 'JSON'})})"
+                )
             allowed = columns.rules_of(name, self._options).notations
             notation = next(each for each in allowed if isinstance(each, notations.Calendar))
             values = _with_times(values, None if field is None else field.type, notation)
@@ -179,12 +194,19 @@ def _parsed(piece: bytes, fields: list[Any] | None) -> Any:
 
     schema = pa.schema(fields) if fields else None
     with contextlib.suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError):
-        return pyarrow.json.read_json(
+        table = pyarrow.json.read_json(
             pa.BufferReader(piece),
             pyarrow.json.ReadOptions(use_threads=False, block_size=len(piece) + 1),
             pyarrow.json.ParseOptions(explicit_schema=schema, newlines_in_values=True),
-        ).combine_chunks()
+        )
+        # Older versions of Arrow lose items of an array that begins with nulls.
+        table.validate()
+        return table.combine_chunks()
     return None
+
+
+def _depth(kind: Any) -> int:
+    return max((1 + _depth(kind.field(at).type) for at in range(kind.num_fields)), default=0)
 
 
 def _are_distinct(names: list[str]) -> bool:
@@ -225,6 +247,7 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
     that can be parsed.
     """
     import pyarrow as pa
+    import pyarrow.compute as pc
 
     if pa.types.is_struct(values.type):
         found = {
@@ -239,6 +262,9 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
         return values
     if values.null_count == len(values):
         return pa.nulls(len(values), kind)
+    first = values[pc.index(values.is_valid(), True).as_py()].as_py()
+    if not notation.pattern and not times.resembles(first):
+        return values
     return notations.parsed(values, [notation], kind).get(notation, values)
 
 

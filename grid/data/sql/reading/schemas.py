@@ -18,12 +18,11 @@ def conformed(block: Any, schema: Any) -> Any:
         for name, column in zip(block.schema.names, block.columns, strict=True)
         if column.null_count < len(block)
     }
-    columns = [
-        filled[each.name].cast(each.type)
-        if each.name in filled
-        else pa.nulls(len(block), each.type)
-        for each in schema
-    ]
+    columns = []
+    for each in schema:
+        column = filled[each.name] if each.name in filled else pa.nulls(len(block), each.type)
+        # Arrow's cast damages lists of nulls, even if it has nothing to change.
+        columns.append(column if column.type == each.type else column.cast(each.type))
     return pa.table(columns, schema=schema)
 
 
@@ -61,8 +60,10 @@ def wider(one: Any, other: Any, any_case: bool = False) -> Any:
     """Return a type that can hold the values of both types. That is text if no other can."""
     import pyarrow as pa
 
-    if pa.types.is_null(one):
-        one = other
+    if pa.types.is_null(one) and pa.types.is_struct(other):
+        one = pa.struct([])
+    elif pa.types.is_null(one):
+        one = pa.list_(one) if pa.types.is_list(other) else other
     if pa.types.is_struct(one) and pa.types.is_struct(other):
         members = [member for member in widest([one, other], any_case) if member.name != NO_MEMBER]
         return pa.struct(members or {NO_MEMBER: pa.null()})
