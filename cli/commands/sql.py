@@ -52,7 +52,7 @@ NAME_CHARS = 40
 """The job's name is the start of the query, cut to this many characters."""
 QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql file; or - for stdin."
 TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine, in grid:// \
-or at s3:// or https:// (Parquet, CSV, JSON, Delta or Iceberg), or FILE.db/TABLE, \
+or at s3:// or https:// (Parquet, CSV, JSON, Excel, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
 FORMAT = (
     "One of table, csv, json, parquet or xlsx. The default follows the suffix of -o. "

@@ -72,7 +72,7 @@ def sql(text: str, /, **tables: Any) -> Result:
     Each keyword argument in `tables` defines one table. Its value can be:
 
     - the path of a file or folder, a glob pattern, a `grid.File`, or a list of these. The files can
-      be Parquet, CSV, TSV, JSON or Arrow, on this machine, in the grid's shared file system
+      be Parquet, CSV, TSV, JSON, Excel or Arrow, on this machine, in the grid's shared file system
       (`grid://`), or at `s3://` or `https://` URLs;
     - the path or URL of a Delta or Iceberg table;
     - a database table, written as `FILE.db/TABLE` for SQLite or

@@ -75,7 +75,7 @@ def test_workbook_is_written_and_read_on_a_grid(three_peers: ThreePeers) -> None
     done = peer("sql", "FROM 'books'", "-o", "a.csv", within_s=INSTALL_S)
     runs(done, "")
     assert (peer.folder / "a.csv").read_text() == "a,n\n=1,2\n"
-    assert done.stderr.count("would run as a formula") == 1
+    assert done.err.count("would run as a formula") == 1
 
 
 def test_piped_input_and_spark_files_on_a_grid(three_peers: ThreePeers) -> None:
