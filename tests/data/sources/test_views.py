@@ -54,6 +54,13 @@ def test_view_sees_only_its_own_tables(here: Path) -> None:
         rows("SELECT * FROM twice")
 
 
+def test_sum_in_a_view_goes_beyond_64_bits(here: Path) -> None:
+    (here / "home").mkdir()
+    (here / "a.csv").write_text("n\n" + f"{1 << 62}\n" * 3)
+    Views().put("total", View("SELECT sum(n) AS s FROM t", {"t": ["a.csv"]}))
+    assert rows("SELECT s FROM total") == [(3 << 62,)]
+
+
 @pytest.mark.real
 @pytest.mark.long
 def test_password_stays_on_its_machine_and_rows_outlive_it(

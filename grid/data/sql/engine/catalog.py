@@ -48,7 +48,9 @@ def register(
     """
     numbered, size = enumerate(paths), 0
     queries = [query, *(table.view[0] for table in tables.values() if table.view)]
-    summed, read = text.summed("\n".join(queries)), text.columns("\n".join(queries))
+    summed = {name for each in queries for name in text.summed(each)}
+    named = list(map(text.columns, queries))
+    read = {name for each in named for name in each} if all(named) else set()
     bounds: Counter[str] = Counter()
     may_hide_nan = False
     layouts: dict[str, layout.Layout] = {}
@@ -102,8 +104,8 @@ def register(
     # DataFusion raises plain `Exception`s.
     except Exception:
         # The query may have failed because of the type that we made up for a conflicting column.
-        named = text.names("\n".join(queries))
-        _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in named])
+        words = {word for each in queries for word in text.names(each)}
+        _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in words])
         raise
     if used := [each for mark, each in marks.items() if mark in shown]:
         _refuse_conflicts(layouts, used)
