@@ -10,6 +10,7 @@ from grid.api.errors import GridError
 CONTEXT_CHARS = 50
 """The number of characters of a long line that are shown on each side of the underlined word."""
 COLUMNS_SHOWN = 12
+SEVERAL_ROWS = "a subquery that is used as a value returned more than one row"
 
 
 class SqlError(GridError):

@@ -37,7 +37,7 @@ from grid.data.sql import (
     tasks,
 )
 from grid.data.sql.engine import local, refit
-from grid.data.sql.errors import SqlError
+from grid.data.sql.errors import SEVERAL_ROWS, SqlError
 from grid.data.sql.plan import Node, Split, Unsplittable
 from grid.data.sql.planner import Plan, plan_query
 from grid.data.sql.reading.advice import advising
@@ -335,5 +335,5 @@ def _output(stage: Stage, results: list[list[list[Piece]]]) -> list[list[Piece]]
         return [list(itertools.chain(*shares)) for shares in zip(*results, strict=True)]
     partitions = list(itertools.chain(*results))
     if stage.is_scalar and sum(piece.rows for piece in itertools.chain(*partitions)) > 1:
-        raise SqlError("a subquery that is used as a value returned more than one row")
+        raise SqlError(SEVERAL_ROWS)
     return partitions

@@ -42,6 +42,7 @@ _DUMP = re.compile(r"\s*(?:\b\w+[(\[]+)*\b\w+ \{ |\b[A-Z]\w+\(\[?[A-Z]\w+\(")
 _OWN_ERROR = re.compile(r"""value: SqlError\((('|")(?:\\.|(?!\2)[^\\])*\2)\), traceback""")
 """Matches a SqlError from a function in `language/udfs.py`. The group is its message's `repr`."""
 _REWORDINGS = (
+    (errors.SEVERAL_ROWS, errors.SEVERAL_ROWS),
     (
         r"Function '(?P<word>\w+)' (?:requires|expects) .*? but received String",
         r"\g<word> can't take text. Convert the text with try_cast(x AS DOUBLE)",

@@ -26,6 +26,9 @@ SETTINGS = {
     # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
     "optimizer.enable_round_robin_repartition": False,
+    # DataFusion's two kinds of plan disagree on whether `x IS NOT TRUE` can be null. That is
+    # harmless, but this check would refuse to group by it.
+    "execution.skip_physical_aggregate_schema_check": True,
 }
 SPLIT = {
     # A dynamic filter gets its values from another operator, which may run in another process.

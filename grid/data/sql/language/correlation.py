@@ -18,19 +18,69 @@ from __future__ import annotations
 
 from sqlglot import exp
 
-from grid.data.sql.language.dialect import build, identifier
+from grid.data.sql.errors import SEVERAL_ROWS
+from grid.data.sql.language.dialect import build, call, identifier
 from grid.data.sql.language.engine import is_a
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import in_aggregate, is_total, is_volatile, outer_columns
+from grid.data.sql.language.tree import (
+    in_aggregate,
+    is_correlated,
+    is_plain,
+    is_total,
+    is_volatile,
+    outer_columns,
+    with_items,
+)
 
 _KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
 
 
 @rule(exp.Subquery)
-def _value(node: exp.Expr, context: Context) -> None:
+def _value(node: exp.Expr, context: Context) -> exp.Expr | None:
+    query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
-    if "field" in node.meta and not is_tested:
-        decorrelate(node.this, node)
+    if "field" not in node.meta or is_tested or not is_correlated(query):
+        return None
+    if is_total(query):
+        decorrelate(query, node)
+        return None
+    return _look_up(node, query)
+
+
+def _look_up(node: exp.Expr, query: exp.Expr) -> exp.Expr | None:
+    """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be."""
+    limit = query.args.get("limit")
+    is_first = limit is not None and limit.expression == exp.Literal.number(1)
+    if not is_plain(query, "order", *["limit"] * is_first) or len(query.expressions) != 1:
+        return None
+    assert isinstance(query, exp.Select)
+    (item,) = query.expressions
+    value, order = item.unalias(), query.args.pop("order", None)
+    query.set("limit", None)
+    first = value.copy()
+    if order and is_first:
+        for key in order.expressions:
+            key.set("this", with_items(key.this, query))
+        # DataFusion panics if two of these keys are equal.
+        keys = {key.this: key for key in reversed(order.expressions)}
+        first = exp.Order(
+            this=first, expressions=[key for key in order.expressions if keys[key.this] is key]
+        )
+
+    def total(function: exp.Expr) -> exp.Expr:
+        select = query.copy()
+        select.set("expressions", [function])
+        decorrelate(select, node)
+        return exp.Subquery(this=select)
+
+    result = total(call("first_value", first))
+    if not is_first:
+        # DataFusion has no function that raises an error, but a cast fails with this text.
+        failure = "CAST(CASE WHEN $1 > 1 THEN $2 END AS BOOLEAN)"
+        count = total(build("count(*)"))
+        result = build(f"CASE WHEN {failure} IS NULL THEN $3 END", count, SEVERAL_ROWS, result)
+    result.meta["field"] = node.meta["field"]
+    return result
 
 
 def decorrelate(query: exp.Expr, place: exp.Expr) -> None:

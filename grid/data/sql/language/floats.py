@@ -181,11 +181,6 @@ def _group_keys(select: exp.Expr) -> Iterator[exp.Expr]:
     if not (group := select.args.get("group")):
         return
     items = [item.unalias() for item in select.expressions]
-    if group.args.get("all"):
-        kinds = (exp.Window, exp.Query)
-        for item in items:
-            if not any(is_aggregate(each) or isinstance(each, kinds) for each in own_nodes(item)):
-                yield item
     lists = (exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple)
     for key in group.walk(prune=lambda each: not isinstance(each, lists)):
         if key.is_int:

@@ -34,7 +34,7 @@ class FromClauses:
         """Add the columns of `first` and of the tables that are joined to it to `scope`."""
         # A comma binds less tightly than JOIN. The left side of a join therefore consists of the
         # columns since the last comma.
-        start = len(scope.fields), len(scope.qualified)
+        begin = start = len(scope.fields), len(scope.qualified)
         self._relation(first, scope, ctes)
         for join in joins:
             middle = len(scope.fields), len(scope.qualified)
@@ -48,7 +48,11 @@ class FromClauses:
             )
             for key in ("on", "match_condition"):
                 if condition := join.args.get(key):
-                    self._resolver.expression(condition, scope, ctes)
+                    # A join in brackets doesn't see the tables before the brackets.
+                    own = scope.fields[begin[0] :], scope.qualified[begin[1] :]
+                    visible = Scope(scope.outer, *own, is_known=scope.is_known)
+                    self._resolver.expression(condition, visible, ctes)
+                    scope.is_correlated |= visible.is_correlated
             keys = self._keys(join, left, right) if scope.is_known else {}
             if join.kind in ("SEMI", "ANTI"):
                 is_right = join.side == "RIGHT"

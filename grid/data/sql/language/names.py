@@ -28,8 +28,10 @@ from grid.data.sql.language.from_clauses import FromClauses
 from grid.data.sql.language.scopes import Cte, Ctes, Field, Scope, matching, named, unused
 from grid.data.sql.language.tree import (
     in_aggregate,
+    is_aggregate,
     is_constant,
     is_volatile,
+    outer_columns,
     own_nodes,
     whole_call,
 )
@@ -148,6 +150,8 @@ class Resolver:
         node.set("expressions", [each.item for each in fields])
         if not fields:
             raise SqlError("the query selects no columns")
+        if is_complete:
+            _expand_group_by_all(node)
         for key in ("where", "group", "having", "windows", "qualify"):
             clauses = node.args.get(key) or []
             for clause in clauses if isinstance(clauses, list) else [clauses]:
@@ -340,6 +344,13 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
         assert clause.parent is not None
         group = clause.parent.args.get("group")
         keys = group.expressions if group else []
+        items = clause.parent.expressions
+        keys = [
+            items[key.to_py() - 1].unalias()
+            if key.is_int and 0 < key.to_py() <= len(items)
+            else key
+            for key in keys
+        ]
         return not any(
             each.meta.get("field") is column
             for key in keys
@@ -348,6 +359,20 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
     return isinstance(clause, exp.Order | exp.Distinct) or (
         depth > 0 and isinstance(clause, exp.Group | exp.Qualify)
     )
+
+
+def _expand_group_by_all(select: exp.Select) -> None:
+    """Replace GROUP BY ALL with the positions of the items that read columns but no aggregate."""
+    group = select.args.get("group")
+    if not group or not group.args.get("all") or group.expressions:
+        return
+    positions = [
+        exp.Literal.number(position)
+        for position, item in enumerate(select.expressions, 1)
+        if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(item))
+        if is_volatile(item) or outer_columns(item)
+    ]
+    select.set("group", exp.Group(expressions=positions) if positions else None)
 
 
 def _is_tested(select: exp.Select) -> bool:

@@ -75,12 +75,8 @@ def _copy(field: Field) -> None:
 
 def _keys(select: exp.Select) -> Iterator[exp.Expr]:
     """Yield the expressions by which `select` may sort or group its rows."""
-    group, items = select.args.get("group"), select.expressions
-    if (
-        select.args.get("distinct")
-        or (group and group.args.get("all"))
-        or isinstance(select.parent, exp.SetOperation)
-    ):
+    items = select.expressions
+    if select.args.get("distinct") or isinstance(select.parent, exp.SetOperation):
         yield from items
     for node in (each for part in after_where(select) for each in own_nodes(part)):
         if isinstance(node, exp.Window):

@@ -20,6 +20,7 @@ from grid.data.sql.language.tree import (
     in_aggregate,
     is_constant,
     is_correlated,
+    is_plain,
     is_total,
     is_volatile,
 )
@@ -82,10 +83,10 @@ def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
     above = list(_above(node))
     if all(isinstance(each, exp.And | exp.Or) for each in above):
         return None
-    is_plain = isinstance(above[0], exp.Not) and all(
+    is_negation = isinstance(above[0], exp.Not) and all(
         isinstance(each, exp.And) for each in above[1:]
     )
-    if is_plain and not is_correlated(query) and not is_constant(node.this):
+    if is_negation and not is_correlated(query) and not is_constant(node.this):
         return None
     return exp.EQ(this=node.this, expression=exp.Any(this=query))
 
@@ -158,20 +159,9 @@ def _total(
     rows in which the column has that value are included.
     """
     select = query.unnest().copy()
-    if (
-        isinstance(select, exp.Select)
-        and not select.args.get("limit")
-        and select.args.get("distinct") == exp.Distinct()
-    ):
+    if select.args.get("distinct") == exp.Distinct() and not select.args.get("limit"):
         select.set("distinct", None)
-    clauses = {key for key, value in select.args.items() if value}
-    is_plain = isinstance(select, exp.Select) and clauses <= {
-        "expressions",
-        "from_",
-        "joins",
-        "where",
-    }
-    if is_plain and not (is_total(select) or select.find(exp.Window) or _unnests(select)):
+    if is_plain(select):
         # DataFusion can't handle a correlated condition within a subquery of FROM.
         value = select.expressions[0].unalias()
     else:
@@ -187,11 +177,3 @@ def _total(
         select.where(build("$1 = $2", value, equal_to.copy()), copy=False)
     decorrelate(select, test)
     return exp.Subquery(this=select)
-
-
-def _unnests(select: exp.Expr) -> bool:
-    return any(
-        isinstance(each, exp.Unnest | exp.Explode) or each.name.lower() == "unnest"
-        for item in select.expressions
-        for each in item.walk()
-    )

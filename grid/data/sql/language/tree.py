@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from sqlglot import exp
 
+from grid.data.sql.language.dialect import operand
 from grid.data.sql.language.engine import builtin_aggregates
 
 VOLATILE = frozenset({"random", "rand", "uuid"})
@@ -81,13 +82,13 @@ def is_correlated(query: exp.Expr) -> bool:
     return any("scope" in each.meta and each.meta["scope"].is_correlated for each in selects(query))
 
 
-def outer_columns(query: exp.Expr) -> list[exp.Column]:
-    """Return the columns within the resolved `query` that belong to a query around it.
+def outer_columns(node: exp.Expr) -> list[exp.Column]:
+    """Return the columns within the resolved `node` whose tables are not within it.
 
     No table has the name of a table in an enclosing query, so the names alone decide that.
     """
-    own = {each.name for each in query.find_all(exp.TableAlias)}
-    return [each for each in query.find_all(exp.Column) if each.table and each.table not in own]
+    own = {each.name for each in node.find_all(exp.TableAlias)}
+    return [each for each in node.find_all(exp.Column) if each.table and each.table not in own]
 
 
 def is_total(query: exp.Expr) -> bool:
@@ -114,3 +115,37 @@ def after_where(select: exp.Expr) -> Iterator[exp.Expr]:
     for key in ("expressions", "distinct", "group", "having", "windows", "qualify", "order"):
         value = select.args.get(key) or []
         yield from value if isinstance(value, list) else [value]
+
+
+def is_plain(query: exp.Expr, *clauses: str) -> bool:
+    """Return whether `query` is a SELECT that returns one row for each row that passes WHERE, apart
+    from the effect of the named `clauses`.
+    """
+    present = {key for key, value in query.args.items() if value}
+    return (
+        isinstance(query, exp.Select)
+        and present <= {"expressions", "from_", "joins", "where", *clauses}
+        and not any(
+            is_aggregate(each)
+            or isinstance(each, exp.Window | exp.Unnest)
+            or (isinstance(each, exp.Anonymous) and each.name.lower() == "unnest")
+            for each in own_nodes(query)
+        )
+    )
+
+
+def with_items(key: exp.Expr, select: exp.Expr) -> exp.Expr:
+    """Return a copy of a sort key, with expressions in place of the positions and the names of the
+    items of `select`.
+    """
+    items = {item.alias: item.unalias() for item in select.expressions}
+    if key.is_int and 0 < key.to_py() <= len(items):
+        value: exp.Expr = [*items.values()][key.to_py() - 1]
+        return value.copy()
+    holder = exp.Paren(this=key.copy())
+    for each in list(own_nodes(holder)):
+        if isinstance(each, exp.Column) and not each.table and each.name in items:
+            value = items[each.name].copy()
+            each.replace(value if each.parent is holder else operand(value))
+    value = holder.this.pop()
+    return value

@@ -9,12 +9,13 @@ from __future__ import annotations
 from sqlglot import exp
 
 from grid.data.sql import errors
-from grid.data.sql.language.dialect import build, call, identifier, operand, write
+from grid.data.sql.language.dialect import build, call, identifier, write
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
     own_nodes,
+    with_items,
 )
 
 
@@ -68,21 +69,12 @@ def _distinct_on(node: exp.Expr, context: Context) -> exp.Expr | None:
         """Return the column of the inner query that computes `value`."""
         return exp.column(identifier(names.setdefault(value, f"_item{len(names)}")))
 
-    def key(value: exp.Expr) -> exp.Expr:
-        if value.is_int and 0 < value.to_py() <= len(items):
-            return column([*items.values()][value.to_py() - 1])
-        holder = exp.Paren(this=value.copy())
-        for each in list(own_nodes(holder)):
-            if isinstance(each, exp.Column) and not each.table and each.name in items:
-                each.replace(operand(items[each.name].copy()))
-        return column(holder.this)
-
     outer = exp.Select(
         expressions=[column(value).as_(identifier(name)) for name, value in items.items()]
     )
     for each in order.expressions if order else ():
-        each.set("this", key(each.this))
-    keys = list(map(key, distinct.args["on"].expressions))
+        each.set("this", column(with_items(each.this, node)))
+    keys = [column(with_items(each, node)) for each in distinct.args["on"].expressions]
     number = exp.Window(this=call("row_number"), partition_by=keys, order=order and order.copy())
     outer.set("qualify", exp.Qualify(this=build("$1 = 1", number)))
     for clause in ("order", "limit", "offset"):

@@ -196,7 +196,7 @@ class Generator:
 
     def leaf(self, scope: Scope, depth: int = 0) -> Leaf:
         def leaf(kind: str) -> str:
-            if depth > 0 and self.chance(0.06):
+            if depth > 0 and self.chance(0.08):
                 return self.scalar(kind, scope, depth - 1)
             if self.chance(0.1):
                 return expressions.literal(self.random, kind)
@@ -251,8 +251,13 @@ class Generator:
         return f"FROM {text}" + f" WHERE {' AND '.join(conditions)}" * bool(conditions), scope
 
     def scalar(self, kind: str, outer: Scope, depth: int) -> str:
+        if self.chance(0.15):
+            text, scope = self.relation(0, [each.table for each in outer.columns])
+            if scope.keys:
+                key = f"{self.qualified(scope.keys[0])} = {self.qualified(outer.columns[0])}"
+                return f"(SELECT {self.value(kind, scope, 1)} FROM {text} WHERE {key})"
         text, scope = self.inner(outer, depth)
-        if self.chance(0.1):
+        if self.chance(0.15):
             return f"(SELECT {self.column(scope, kind)} {text} ORDER BY 1 DESC LIMIT 1)"
         total = self.aggregate(kind, scope)
         if self.chance(0.2):
@@ -306,7 +311,9 @@ class Generator:
         if form < 0.12:
             listed = f"DISTINCT {listed}"
         elif form < 0.3 and not is_grouped:
-            first = [self.key(self.random.choice(KINDS), scope)]
+            # Within an expression of ORDER BY, an alias hides a column for us but not for DuckDB.
+            visible = [each for each in scope.columns if each.name not in names]
+            first = [self.key(self.random.choice(KINDS), Scope(visible, None, scope.merged))]
             listed = f"DISTINCT ON ({first[0]}) " * (form < 0.18) + listed
         parts = [f"SELECT {listed}", f"FROM {source}"]
         text = " ".join(reversed(parts) if self.chance(0.1) else parts) + rest

@@ -21,6 +21,8 @@ templates(
     {
         "if iff iif": "CASE WHEN $1 THEN $2 ELSE $3 END",
         "isnull": ["$1 IS NULL", "coalesce($1, $2)"],
+        # DataFusion's own `nvl` turns decimals into floats, and dates into text.
+        "ifnull nvl": "coalesce($1, $2)",
         "isnotnull": "$1 IS NOT NULL",
         "ceiling": "ceil($1)",
         "mod": "$1 % $2",
