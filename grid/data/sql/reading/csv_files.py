@@ -32,7 +32,8 @@ WARNINGS = {
     "total": "ends with a row that may hold totals, but was read as data: '{}'. Leave it out with "
     "WHERE, or remove it",
 }
-TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?):?")
+"""The sentence for each kind of repair. It follows the file's name, and quotes a row."""
+TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?)( ?[:(].*)?")
 _UNIT_SEPARATOR = "\x1f"
 
 
@@ -79,27 +80,21 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             yield Note(kind, chunk.file.name, text)
 
     def marked(table: Any) -> Any:
+        """Mark the columns as text to be typed, and drop those with neither a name nor values."""
         names = [n for n in kept if n not in unnamed or table[n].null_count < len(table)]
         names = names or kept
         return pa.table([table[n] for n in names], pa.schema(map(columns.guessed, names)))
 
-    table, block = pa.schema(map(columns.guessed, kept)).empty_table(), b""
-    is_empty = True
+    block = b""
     for block in csv_text.rows(lines, layout.syntax, tell, bool(chunk.first_line), verbatim):
-        is_empty = False
-        if "lines" in told and "joined" not in told and "quote" not in options:
-            _check_joined(block, layout, tell)
         rows = marked(_table(block, layout, kept, options, tell))
+        if "joined" not in told and "quote" not in options:
+            _check_joined(block, len(rows), layout, tell)
         yield from notes()
         yield rows
-    if is_empty:
-        yield marked(table)
-    last = block[-csv_layout.SAMPLE_BYTES :].rstrip(b"\r\n \t,;|").splitlines()[-1:]
-    cells = [
-        each.decode(errors="replace").strip() for row in last for each in layout.syntax.fields(row)
-    ]
-    if TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
-        tell("total", last[0])
+    if not block:
+        yield marked(pa.schema(map(columns.guessed, kept)).empty_table())
+    _check_total(block, layout, tell)
     yield from notes()
     guessed = {
         "header": bool(layout.header),
@@ -151,9 +146,26 @@ def _padded(row: bytes, layout: Layout) -> bytes:
     return row.rstrip(b"\r\n") + layout.syntax.delim.encode() * lacking + b"\n"
 
 
-def _check_joined(block: bytes, layout: Layout, tell: Tell) -> None:
-    """Tell if two stray quotes may have formed one value, as ditto marks or inches can."""
+def _check_total(block: bytes, layout: Layout, tell: Tell) -> None:
+    """Report the last row of `block` if it begins with a word such as "Total"."""
+    block = block[-csv_layout.SAMPLE_BYTES :].rstrip(b"\r\n \t,;|")
+    last = block[max(block.rfind(b"\n"), block.rfind(b"\r")) + 1 :]
+    cells = [each.decode(errors="replace").strip() for each in layout.syntax.fields(last)]
+    if TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
+        tell("total", last)
+
+
+def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
+    """Report two stray quotes, such as ditto marks, that may have joined lines into one value.
+
+    `rows` is the number of rows that `block` has given.
+    """
     syntax, gaps = layout.syntax, len(layout.names) - 1
+    if b'"' not in block:
+        return
+    line_end = b"\n" if b"\n" in block else b"\r"
+    if block.count(line_end) + (not block.endswith(line_end)) <= rows:
+        return
     # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
     value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(gaps, 1000)}}}"
     if gaps and csv_text.matches(block, syntax.pattern(rf"(?:\A|[D\n]){value}")):

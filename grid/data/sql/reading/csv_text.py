@@ -2,8 +2,8 @@
 
 Arrow's parser is fast but trusting. A quote at the start of a field opens a value that runs to the
 next quote, wherever that is, so one stray quote silently swallows rows. Each block that has quotes
-is therefore checked first, by a regular expression in Arrow: a closing quote must end its field.
-Only a block that fails this check is repaired, field by field, in Python.
+is therefore checked first, with Arrow's functions: a closing quote must end its field. Only a block
+that fails this check is repaired, field by field, in Python.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ PATTERNS_CACHED_MAX = 256
 SHOWN_CHARS = 60
 """The length to which a cell or a row is shortened in a message."""
 Tell = Callable[[str, bytes], None]
-"""A function that is told the kind of each repair, and the text that needed it. The kind
-"lines" only says that values may span lines.
-"""
+"""A function that is told the kind of each repair, and the text that needed it."""
 
 
 class Syntax(NamedTuple):
@@ -140,7 +138,8 @@ def _as_utf8(block: bytes, tell: Tell) -> bytes:
         return line
 
     try:
-        _as_array(block).cast("string")
+        if not block.isascii():
+            _as_array(block).cast("string")
     except ValueError:
         return b"".join(map(converted, block.splitlines(keepends=True)))
     return block
@@ -207,10 +206,7 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
     quote = syntax.quote.encode()
     if not quote or quote not in block:
         return block, b""
-    if len(syntax.delim) == 1 and not (syntax.escape and syntax.escape.encode() in block):
-        if _is_well_formed(block, syntax, r"\r\n"):
-            return block, b""
-        tell("lines", b"")
+    if len(syntax.delim.encode()) == 1 and not (syntax.escape and syntax.escape.encode() in block):
         if _is_well_formed(block, syntax):
             return block, b""
         # The block probably ends within a value of several lines. Go back to the start of its row.
@@ -224,10 +220,36 @@ def _complete_rows(block: bytes, syntax: Syntax, tell: Tell, verbatim: bool) -> 
     return repaired(block, syntax, tell, verbatim=verbatim)
 
 
-def _is_well_formed(block: bytes, syntax: Syntax, barred: str = "") -> bool:
-    """Return whether `block` consists of complete rows whose quoted values have no `barred`."""
-    field = rf"(?:Q(?:[^Q{barred}]|QQ)*Q| *(?:[^QD\r\n ][^D\r\n]*)?)"
-    return matches(block, syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z"))
+def _is_well_formed(block: bytes, syntax: Syntax) -> bool:
+    """Return whether `block` consists of complete rows that Arrow would parse correctly."""
+    field = r"(?:Q(?:[^Q]|QQ)*Q| *(?:[^QD\r\n ][^D\r\n]*)?)"
+    rows = syntax.pattern(rf"\A(?:{field}[D\r\n])*{field}\z")
+    return _has_standard_quotes(block, syntax) or matches(block, rows)
+
+
+def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
+    """Return whether the quotes in `block` follow RFC 4180, by looking only at their neighbours.
+
+    Such quotes open and close in turn. The byte before an opening quote and the byte after a
+    closing one is a delimiter, a line end, or the other half of a doubled quote. This test is
+    several times faster than a regular expression, but it rejects the harmless quote in `12" pipe`.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    if not block.endswith((b"\n", b"\r")):
+        return False
+    codes = pa.Array.from_buffers(pa.uint8(), len(block), [None, pa.py_buffer(block)])
+    is_quote = pc.equal(codes, pa.scalar(ord(syntax.quote), pa.uint8()))
+
+    def neighbours(shifted: Any, mask: Any) -> bytes:
+        found = shifted.filter(mask)
+        return bytes(found.buffers()[1][: len(found)])
+
+    before = b"\n" * is_quote[0].as_py() + neighbours(codes[:-1], is_quote[1:])
+    after = neighbours(codes[1:], is_quote[:-1])
+    allowed = f"{syntax.delim}{syntax.quote}\r\n".encode()
+    return len(after) % 2 == 0 and not (before[::2] + after[1::2]).translate(None, allowed)
 
 
 def matches(block: bytes, pattern: bytes) -> bool:

@@ -52,19 +52,23 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
     `pattern` is a format for `strptime` that describes whole values or their days. It is tried
     before the usual spellings.
     """
+    import pyarrow as pa
     import pyarrow.compute as pc
 
     if re.search("%[HIMS]", pattern):
         with contextlib.suppress(ValueError):
             return _mapped(texts, lambda text: _strptime(text, pattern).isoformat())
         pattern = ""
+    if b":" not in bytes(texts.buffers()[2]):
+        return _mapped(texts, lambda text: _iso_day(text, order, pattern))
     parts = pc.split_pattern(pc.binary_join_element_wise(texts, "", ":"), ":", max_splits=1)
-    rests = _mapped(pc.list_element(parts, 1), _iso_rest)
-    starts = pc.binary_join_element_wise(
-        pc.list_element(parts, 0), pc.utf8_slice_codeunits(rests, 0, 1), ""
-    )
+    coded = pc.list_element(parts, 1).dictionary_encode()
+    rests = pa.array(map(_iso_rest, coded.dictionary.to_pylist()), pa.string())
+    marks = pc.utf8_slice_codeunits(rests, 0, 1).take(coded.indices)
+    starts = pc.binary_join_element_wise(pc.list_element(parts, 0), marks, "")
     starts = _mapped(starts, lambda text: _iso_start(text, order, pattern))
-    return pc.binary_join_element_wise(starts, pc.utf8_slice_codeunits(rests, 1), "")
+    rests = pc.utf8_slice_codeunits(rests, 1).take(coded.indices)
+    return pc.binary_join_element_wise(starts, rests, "")
 
 
 def pattern_of(text: str, order: str) -> str:
