@@ -24,10 +24,9 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
 from grid.data.sql.reading.columns import Evidence, Reading
-from grid.data.sql.reading.notations import ORDERS
 from grid.data.sql.reading.options import OF_871222D, checked
 from grid.data.sql.reading.share import Share, read_share
-from grid.data.sql.table import Table, check_spelling
+from grid.data.sql.table import Table
 
 TASK_BYTES = 32 << 20
 """The amount of input for one task. Parsing this much takes about half a second.
@@ -61,25 +60,27 @@ def to_table(
     files: Sequence[grid.File],
     partitions: dict[str, list[Any]],
     query: str,
-    options: dict[str, Any] | None = None,
+    options: dict[str, Any],
+    as_text: tuple[str, ...],
 ) -> Table:
     """Convert `files`, whose format is `kind`, and return them as the table `name`.
 
     `partitions` has the columns that come from folder names, with a value for each file. A large
     table may omit columns and rows that `query` doesn't need. `options` are those of a call such as
-    `read_csv(...)`. Raises SqlError if the files can't be read or don't fit together.
+    `read_csv(...)`, and `as_text` names the columns that the query treats as text. Raises SqlError
+    if the files can't be read or don't fit together.
     """
-    options = checked(kind, options or {})
+    options = checked(kind, options) | {"as_text": as_text}
     whole = [
         Chunk(
             file,
             kind,
             {key: values[at] for key, values in partitions.items()},
-            options=options or {},
+            options=options,
         )
         for at, file in enumerate(files)
     ]
-    if kind in CSV and (len(whole) > 1 or isinstance((options or {}).get("types"), list)):
+    if kind in CSV and (len(whole) > 1 or isinstance(options.get("types"), list)):
         whole = _with_model(whole)
     # Only a large table is reduced to what the query needs. A small table keeps all its columns, so
     # that the error for a misspelt column can suggest the right name.
@@ -120,22 +121,10 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     if not chunks[0].columns:
         _check_named_columns(name, options, evidence)
     rules = {column: columns.rules_of(column, options) for column in evidence}
-    # If the table's other dates all put the day first, or all the month, so does a doubtful column.
-    orders = [known.reading(rules[column]).notation for column, known in evidence.items()]
-    usual = [order for order in ORDERS if order in orders]
-    readings = {
-        column: known.reading(rules[column], usual[0] if len(usual) == 1 else None)
-        for column, known in evidence.items()
-    }
+    readings = columns.decided(evidence, rules)
     notes = [note for result in results for note in result.notes]
     why_text, remarks = findings.explained(
-        name,
-        chunks[0].kind,
-        evidence,
-        readings,
-        {column: each.kind for column, each in rules.items()},
-        notes,
-        options,
+        name, chunks[0].kind, evidence, readings, rules, notes, options
     )
     given = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, each.kind)
@@ -253,10 +242,4 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
         name: known.reading(columns.rules_of(name, OF_871222D)).kind
         for name, known in share.evidence.items()
     }
-    # That release would make two columns of names that differ in case between files.
-    if chunks[0].kind != "json":
-        late = [
-            pa.schema({name: kind}) for name, kind in kinds.items() if name not in share.readings
-        ]
-        check_spelling([pa.schema({name: kinds[name] for name in share.readings}), *late])
     return Converted(pa.schema(kinds), share.file)

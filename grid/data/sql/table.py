@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from grid.api.files import File
-from grid.data.sql.errors import SqlError
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 """The value that stands for null in a folder name, by Hive's convention."""
@@ -30,6 +29,8 @@ class Reader:
 
     A value is a string, a number, a boolean, None, or a list or dict of such values.
     """
+    as_text: tuple[str, ...] = ()
+    """The columns that the query treats as text, as `reading/text_uses.py` finds them."""
 
 
 class Remark(NamedTuple):
@@ -37,8 +38,9 @@ class Remark(NamedTuple):
 
     text: str
     when: str = "always"
-    """The queries for which it is printed: "always", those in which `column` is "used" or is
-    "compared" by order, or those in which the table is "described".
+    """The queries for which it is printed: "always", or those in which the table is "described",
+    or those in which `column` is "used", "compared" by order, "matched" by equality or used
+    "unparsed". `reading/advice.py` tells them apart.
     """
     column: str = ""
 
@@ -95,19 +97,3 @@ def plain(kind: Any) -> Any:
     if pa.types.is_string_view(kind):
         return pa.string()
     return pa.binary() if pa.types.is_binary_view(kind) else kind
-
-
-def check_spelling(schemas: Sequence[Any]) -> None:
-    """Raise SqlError if files capitalize a column's name differently, such as `id` and `ID`.
-
-    The two spellings would become two columns, and a query would silently see only some of the
-    values. No error is raised if some file has columns with both spellings.
-    """
-    spellings: dict[str, str] = {}
-    for name in (name for schema in schemas for name in schema.names):
-        other = spellings.setdefault(name.lower(), name)
-        if other != name and not any({name, other} <= {*schema.names} for schema in schemas):
-            raise SqlError(
-                f"a column is named {other} in some files and {name} in others. Rename the column, "
-                "or combine the files with UNION ALL"
-            )

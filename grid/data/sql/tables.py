@@ -101,7 +101,7 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         constants["filename"] = [each.path for each in found]
     kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
     if kind != "parquet":
-        return convert.to_table(name, kind, files, constants, query, options)
+        return convert.to_table(name, kind, files, constants, query, options, reader.as_text)
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"

@@ -15,6 +15,7 @@ import pytest
 import grid
 from grid.data.sql import convert, readers, tables
 from grid.data.sql.reading import csv_text
+from grid.data.sql.sources import views
 from grid.data.sql.table import Reader
 from tests.data.sql.test_tables import rows, write
 
@@ -52,6 +53,7 @@ def read(*contents: str | bytes, **options: Any) -> tuple[list[tuple[Any, ...]],
         (TEXT.replace("\n2", "\nid,name,n\n2"), "repeats its header"),
         ("Sales, all shops\n\n" + TEXT, "skip = 2"),
         ("Sales,,\n" + TEXT, "skip = 1"),
+        ("Sales, all shops, 2024\n\n" + TEXT, "skip = 2"),
         (TEXT.partition("\n")[2], "read as data"),
         ('id, name, n\n1, "Zoë, B", 2.5\n2, a "b", 10\n', ""),
         ('Umsatz\nid;name;n\n1;Zoë, B;2,5\n2;a "b";10\n', "skip = 1"),
@@ -141,6 +143,14 @@ def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
         ("tags\na|b\nc|d\n", [("a|b",), ("c|d",)], ""),
         ("k,n\nx,1\nTotal,1\n", [("x", 1), ("Total", 1)], "totals"),
         ("k;n\nx;1.500\n", [("x", 1.5)], "thousands = '.'"),
+        ("id,tags\n1,a|b|c\n2,d|e|f\n", [(1, "a|b|c"), (2, "d|e|f")], ""),
+        ("land,2020,2022,2025\nx,1,2,3\n", [("x", 1, 2, 3)], "read as the header"),
+        ("size,10 kg\nS,1\n", [("S", 1)], "read as the header"),
+        ("1,-\n2,3\n", [(1, "-"), (2, "3")], "read as data"),
+        ("1,none\n2,3\n", [(2, 3)], "read as the header"),
+        ("d,id\n12/25/2023,10-11-12\n", [(date(2023, 12, 25), "10-11-12")], "told apart"),
+        ("version\n10.13.10\n", [(date(2010, 10, 13),)], "was read as dates"),
+        ('k,ids\nx,"1,2"\n', [("x", 1.2)], "rather than lists"),
         ("born\n12/25/65\n", [(date(2065, 12, 25),)], "two-digit years"),
     ],
 )
@@ -203,7 +213,7 @@ def test_warning_is_printed_only_if_the_query_depends_on_the_guess(
     write("a.csv", "k,day,n,zip\nx,1/2/2024,9,01234\ny,3/4/2024,10,12345\nz,,?,12345\n")
     for query, said in {
         "SELECT count(*), count(n), max(k), max(zip) FROM 'a.csv' WHERE n <> '?'": "",
-        "SELECT length(day) FROM 'a.csv'": "'1/2/2024' (a.csv, row 1). Write read_csv(…, dateformat",
+        "SELECT count(day) FROM 'a.csv'": "'1/2/2024' (a.csv, row 1). Write read_csv(…, dateformat",
         "SELECT max(N) FROM 'a.csv'": "warning: the column n is text, because it has '?' (a.csv, row 3)",
         "SELECT n AS m FROM 'a.csv' ORDER BY 1": "nullstr = '?'",
     }.items():
@@ -216,6 +226,63 @@ def test_warning_is_printed_only_if_the_query_depends_on_the_guess(
         ) as error:
             grid.sql(query)
         assert "column k" not in str(error.value)
+
+
+@pytest.mark.parametrize("cell", [" Köln", "Ko\u0308ln", "Bad\u00a0Ems"])
+def test_text_with_invisible_differences_gets_a_warning_where_it_is_matched(
+    cell: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write("a.csv", f"k,city\n1,Köln\n2,{cell}\n")
+    assert rows("SELECT city FROM 'a.csv' WHERE k = 2") == [(cell,)]
+    assert not capsys.readouterr().err
+    grid.sql("SELECT city, count(*) FROM 'a.csv' GROUP BY 1")
+    assert "(a.csv, row 2), so texts that look equal may differ" in capsys.readouterr().err
+
+
+SPELLED = "d;t;n;m\n12/25/2023;25.12.2023 14:30;1.234,56;1,234,567\n"
+
+
+@pytest.mark.parametrize(
+    ("query", "expected", "is_warned"),
+    [
+        (
+            "SELECT to_date(d, '%m/%d/%Y'), hour::INT, replace(replace(n, '.', ''), ',', '.')::DOUBLE,"
+            " m + 1 FROM (SELECT *, date_part('hour', to_timestamp(t, '%d.%m.%Y %H:%M')) AS hour"
+            " FROM a)",
+            (date(2023, 12, 25), 14, 1234.56, 1234568),
+            False,
+        ),
+        ("SELECT substr(D, 7), n FROM a WHERE t LIKE '25.%' AND d <> ''", ("2023", 1234.56), True),
+        ("SELECT n FROM a WHERE d = '12/25/2023' AND t > '2023-12-01'", (1234.56,), True),
+        (
+            "WITH b(v) AS (SELECT coalesce(n, m) FROM a) SELECT left(max(v)::TEXT, 3) FROM b",
+            ("1.2",),
+            True,
+        ),
+        ("SELECT round(sum(n)) || '!' FROM a WHERE d <> ''", ("1235.0!",), False),
+    ],
+)
+def test_column_stays_text_for_a_query_that_treats_it_as_text(
+    query: str, expected: tuple[Any, ...], is_warned: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write("a.csv", SPELLED)
+    assert rows(query, a="a.csv") == [expected]
+    assert ("stays as it is spelled" in capsys.readouterr().err) == is_warned
+
+
+def test_column_of_a_view_stays_text_for_the_query_that_uses_the_view(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    write("a.csv", SPELLED)
+    view = views.View("SELECT n AS price, d FROM a", {"a": ["a.csv"]})
+    monkeypatch.setattr(views.Views, "get", lambda self, name: view)
+    assert rows("SELECT replace(price, '.', ''), d FROM v") == [("1234,56", date(2023, 12, 25))]
+
+
+def test_cell_is_found_among_small_files_that_are_typed_together() -> None:
+    found, said = read(*(f"k,n\nx,1\nx,{cell}\n" for cell in ("2", "3", "?", "4")))
+    assert [n for _, n in found] == [*"12131?14"]
+    assert "'?' (2.csv, row 2)" in said
 
 
 def test_describe_prints_a_call_that_reads_the_same_rows(
@@ -278,3 +345,10 @@ def test_share_of_an_earlier_leader_is_read_by_that_release_s_rules() -> None:
     written = pq.read_table(Path(convert.read_files([part], wider).file))
     assert written.schema == wider
     assert written.to_pydict() == {"1": ["12/25/2023", None], "2": ["1,5", None], "3": [7.0, None]}
+
+
+def test_share_of_an_earlier_leader_has_one_column_for_names_that_differ_in_case() -> None:
+    write("a.csv", "id\n1\n")
+    write("b.csv", "ID\n2\n")
+    chunks = [readers.Chunk(file, "csv", {}) for file in grid.files(Path("*.csv").absolute())]
+    assert convert.read_files(chunks).schema.names == ["id"]

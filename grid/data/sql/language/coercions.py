@@ -20,9 +20,9 @@ _WITHOUT_SECONDS = re.compile(r"(\d{4}-\d\d-\d\d[ T]\d\d:\d\d)( ?(?:Z|[+-]\d\d(?
 
 @rule(exp.EQ, exp.NEQ)
 def _equality(node: exp.Expr, context: Context) -> exp.Expr | None:
-    """Compare a number with the empty string, or an integer with a boolean."""
+    """Compare a number or a date with the empty string, or an integer with a boolean."""
     for one, other in ((node.this, node.expression), (node.expression, node.this)):
-        if other.is_string and not other.name and is_a(one, "number"):
+        if other.is_string and not other.name and is_a(one, "number", "temporal"):
             return build("$1 IS NULL" if isinstance(node, exp.EQ) else "$1 IS NOT NULL", one)
         if isinstance(other, exp.Boolean) and is_a(one, "integer"):
             other.replace(cast(other.copy(), "INT"))

@@ -10,6 +10,7 @@ is then decided for the whole table. Among its blocks, a reader may yield a `rea
 of a guess.
 
 The readers are the `*_files.py`. `share.py` drives them and writes Parquet. `columns.py` decides
-types, with `notations.py`, `times.py` and `schemas.py`. `options.py` checks the user's options,
-`findings.py` words the guesses, and `advice.py` prints those that concern a query.
+types, with `notations.py`, `times.py` and `schemas.py`. `options.py` checks the user's options, and
+`text_uses.py` finds the columns that a query needs as text. `findings.py` words the guesses, and
+`advice.py` prints those that concern a query.
 """

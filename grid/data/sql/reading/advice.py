@@ -20,6 +20,7 @@ REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
 _ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|ing))\b")
 _ORDERING = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
+_PARSING = re.compile(r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)")
 
 
 @contextlib.contextmanager
@@ -35,6 +36,8 @@ def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
     concerned = {
         "used": {name for name, _ in uses},
         "compared": {name for name, user in uses if _orders(user)},
+        "matched": {name for name, user in uses if _matches(user)},
+        "unparsed": {name for name, user in uses if _needs_spelling(user)},
     }
     for remark in remarks:
         names = concerned.get(remark.when, ())
@@ -103,6 +106,28 @@ def _orders(node: Any) -> bool:
         return any(each.is_number for each in node.iter_expressions())
     kinds = (exp.Ordered, exp.GT, exp.GTE, exp.LT, exp.LTE, exp.Between)
     return node is None or isinstance(node, kinds) or _function(node) in _ORDERING
+
+
+def _matches(node: Any) -> bool:
+    """Return whether `node` tests its column's values for equality, as GROUP BY also does."""
+    from sqlglot import exp
+
+    select = node.parent if isinstance(node, exp.Alias) else node
+    if isinstance(select, exp.Select):
+        return bool(select.args.get("group") or select.args.get("distinct"))
+    is_distinct = _function(node) == "count" and node.find(exp.Distinct)
+    return bool(is_distinct) or isinstance(node, exp.EQ | exp.NEQ | exp.In | exp.Group)
+
+
+def _needs_spelling(node: Any) -> bool:
+    """Return whether `node` does more with a column of text than to show it or to parse it.
+
+    The author of `day LIKE '2024%'` may not know that the file spells its dates as `12/25/2024`.
+    """
+    from sqlglot import exp
+
+    is_shown = isinstance(node, exp.Select | exp.Alias)
+    return not is_shown and not _PARSING.fullmatch(_function(node))
 
 
 def _suspects(said: str, uses: list[tuple[str, Any]], texts: Mapping[str, str]) -> list[str]:

@@ -22,6 +22,10 @@ from grid.data.sql.reading.options import arrow_type
 
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
+PADDING_ROWS = 10_000
+"""The number of rows in which each task searches a column of text for invisible characters."""
+_INVISIBLE = r"^\s|\s$|\x{a0}|[\x{300}-\x{36f}]"
+"""Matches padding, non-breaking spaces, and accents that are stored apart from their letters."""
 
 
 def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> Any:
@@ -81,6 +85,9 @@ class Rules(NamedTuple):
     kind: Any
     """The type that the user has demanded, or None."""
     missing: tuple[str, ...]
+    """The markers that mean null, unless the column is text."""
+    is_used_as_text: bool = False
+    """True if the query treats the column as text, so that no notation is guessed for it."""
 
 
 def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
@@ -102,7 +109,9 @@ def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
     missing = ("",) if "nullstr" in options else notations.MISSING
     if kind == pa.string() or options.get("verbatim"):
         return Rules(() if kind else (PLAIN,), kind, missing)
-    plain, numbers = PLAIN, notations.NUMBERS
+    as_text = {*map(schemas.folded, options.get("as_text", ()))}
+    is_used_as_text = kind is None and not as_text.isdisjoint(("*", schemas.folded(name)))
+    plain, numbers = PLAIN, () if is_used_as_text else notations.NUMBERS
     if "decimal_separator" in options or "thousands" in options:
         decimal = options.get("decimal_separator", "," if options.get("thousands") == "." else ".")
         usual = COMMA.thousands if decimal == "," else ""
@@ -110,8 +119,9 @@ def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
         numbers = (Digits(decimal, options.get("thousands", usual)),)  # type: ignore[assignment]
     patterns = [each for each in (own("timestampformat"), own("dateformat")) if each]
     given = [Calendar(times.order_of(each), each) for each in patterns]
-    dates = notations.DATES[:1] if any(each.order for each in given) else notations.DATES
-    return Rules((*given, plain, *numbers, *dates), kind, missing)
+    dates: tuple[Notation, ...] = () if is_used_as_text else notations.DATES
+    dates = dates[:1] if any(each.order for each in given) else dates
+    return Rules((*given, plain, *numbers, *dates), kind, missing, is_used_as_text)
 
 
 @dataclass(frozen=True)
@@ -123,6 +133,7 @@ class Evidence:
     is_text: bool = False
     """True if some rows came as text that is to be parsed."""
     has_markers: bool = False
+    """True if some block had nothing but markers of missing values, such as NA."""
     has_huge: bool = False
     """True if an integer has 19 digits. It is probably a key, which a float would garble."""
     example: Cell | None = None
@@ -132,12 +143,15 @@ class Evidence:
     resembles_values: bool = False
     """True if most values of some block look like numbers or dates."""
     sorts_as_text: bool = True
-    """False unless the values seem to be codes of one length, such as 01234."""
+    """True if the values seem to be codes of one length, such as 01234."""
     old_year: Cell | None = None
     """A date whose two-digit year may belong to the previous century."""
+    invisible: Cell | None = None
+    """A text that differs from what a user would type after seeing it."""
     has_unquoted: bool = False
     """False if all values are strings of JSON, which don't become numbers or booleans."""
     is_any_case: bool = False
+    """True if the members of the column's structs are matched in any case."""
 
     def __add__(self, other: Evidence) -> Evidence:
         import pyarrow as pa
@@ -168,6 +182,7 @@ class Evidence:
             self.resembles_values or other.resembles_values,
             self.sorts_as_text and other.sorts_as_text,
             self.old_year or other.old_year,
+            self.invisible or other.invisible,
             self.has_unquoted or other.has_unquoted,
             self.is_any_case or other.is_any_case,
         )
@@ -201,8 +216,32 @@ class Evidence:
             return Reading(pa.string())
         if self.is_text and any(map(pa.types.is_nested, self.kinds.values())):
             return Reading(pa.string())
+        # Release 871222d left JSON's times as text if they had fractions of a second.
+        has_fraction = not self.has_unquoted and self.example and "." in self.example.text
+        if rules.is_used_as_text and has_fraction and next(iter(self.kinds)) == PLAIN:
+            return Reading(pa.string())
         notation = usual if usual and self.rivals else next(iter(self.kinds))
         return Reading(self.kinds[notation], notation)
+
+
+def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dict[str, Reading]:
+    """Return how to read each column of a table, given the evidence of all its rows.
+
+    If a column doesn't show whether the day or the month comes first, it follows the columns that
+    do, provided that they agree and spell dates alike. `12/25/2023` says nothing about `10-11-12`.
+    """
+    readings = {name: known.reading(rules[name]) for name, known in evidence.items()}
+    orders = {name: each.notation for name, each in readings.items() if each.notation in ORDERS}
+
+    def spelling(name: str) -> str:
+        cell = evidence[name].example
+        return times.pattern_of(cell.text if cell else "", "dmy")
+
+    for name, known in evidence.items():
+        if known.rivals:
+            usual = {order for other, order in orders.items() if spelling(other) == spelling(name)}
+            readings[name] = known.reading(rules[name], usual.pop() if len(usual) == 1 else None)
+    return readings
 
 
 def examined(
@@ -233,6 +272,7 @@ def examined(
         allowed = [each for each in allowed if each.keeps(pa.float64())]
 
     def add(part: Any) -> tuple[Evidence, dict[Notation, Any]]:
+        """Return the evidence with the texts `part` added, and their values by notation."""
         found = notations.parsed(part, allowed, rules.kind) if part.null_count < len(part) else None
         if found is None:
             return known, {}
@@ -262,6 +302,10 @@ def examined(
             resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
             sorts_as_text=known.sorts_as_text and are_codes,
         )
+    if not kinds:
+        at = pc.index(pc.match_substring_regex(values[:PADDING_ROWS], _INVISIBLE), True).as_py()
+        if at >= 0:
+            evidence = replace(evidence, invisible=cell(at)._replace(text=values[at].as_py()))
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
@@ -323,6 +367,11 @@ def _trimmed(texts: Any, rules: Rules) -> Any:
 
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
-    trimmed = pc.ascii_trim_whitespace(texts)
+    # Most columns have neither, and searching their bytes shows that many times faster.
+    data = bytes(texts.buffers()[2] or b"")
+    trimmed = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
+    has_initials = any(marker.encode()[0] in data for marker in rules.missing if marker)
+    if not has_initials and pc.min(pc.binary_length(trimmed)).as_py():
+        return trimmed
     is_missing = pc.is_in(trimmed, pa.array(rules.missing))
     return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed

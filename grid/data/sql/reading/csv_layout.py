@@ -18,11 +18,15 @@ from grid.data.sql.reading.notations import MISSING, resembles_value
 from grid.data.sql.reading.schemas import folded
 
 SAMPLE_BYTES = 64 << 10
+"""The number of bytes that suffice to see how a file begins or ends, unless its rows are long."""
+HEAD_BYTES_MAX = 1 << 20
+"""The most bytes that are examined to guess a layout."""
 SAMPLE_ROWS = 100
 """The number of rows that are examined. A title must be less than half as long."""
 DELIMITERS = "\t;,|"
 """The candidates for the delimiter. If two fit equally well, the earlier one wins."""
 Row = list[str]
+_YEAR = re.compile(r"(19|20)\d\d")
 
 
 class Layout(NamedTuple):
@@ -53,14 +57,14 @@ def guess(
     blocks = without_lines(blocks, skip)
     head = b""
     # The sample must reach beyond the header, however long that is.
-    while head.count(b"\n", 0, SAMPLE_BYTES * 16) < SAMPLE_ROWS and len(head) < SAMPLE_BYTES * 16:
+    while len(head) < HEAD_BYTES_MAX and len(head.split(b"\n", SAMPLE_ROWS)) <= SAMPLE_ROWS:
         if (block := next(blocks, None)) is None:
             break
         head += block
     if model and not skip and _is_like(head, model):
         return model, itertools.chain([head], blocks)
-    lines = head[: SAMPLE_BYTES * 16].splitlines(keepends=True)[: SAMPLE_ROWS * 2]
-    sample = b"".join(lines[:-1] if len(head) > SAMPLE_BYTES * 16 else lines) or head
+    lines = head[:HEAD_BYTES_MAX].splitlines(keepends=True)[: SAMPLE_ROWS * 2]
+    sample = b"".join(lines[:-1] if len(head) > HEAD_BYTES_MAX else lines) or head
     # Files that are exported for Excel may declare their delimiter.
     declared = re.match(rb"(?:sep=([\t -~])(?:\r\n?|\n))?[\r\n]*", sample)
     assert declared
@@ -135,7 +139,7 @@ def _is_like(head: bytes, model: Layout) -> bool:
         bool(model.header and not model.skip and not model.syntax.escape and not model.unnamed)
         and head.startswith((model.header + b"\n", model.header + b"\r"))
         and len(model.syntax.fields(second)) == len(model.names)
-        and b'\\"' not in head[:SAMPLE_BYTES]
+        and (b"\\" not in head or b'\\"' not in head[:SAMPLE_BYTES])
     )
 
 
@@ -188,27 +192,29 @@ def _syntax(sample: bytes, delim: str, options: Mapping[str, Any]) -> Syntax:
     return syntax
 
 
-def _fit(rows: list[Row]) -> tuple[float, float, int]:
+def _fit(rows: list[Row]) -> tuple[float, bool, float, int]:
     """Rate a delimiter by the `rows` that it gives. A first value of 0 rules the delimiter out.
 
-    The right delimiter gives all rows the width of the header. If several do, the right one leaves
-    fewer other delimiters within text.
+    The right delimiter gives all rows the width of the header. If several do, the right one needs
+    no title to explain the first row, and then leaves fewer other delimiters within text.
     """
-    rows = [row for row in rows[title_rows(rows, True) :] if row != [""]]
+    title = title_rows(rows, True)
+    has_title = any(map(any, rows[:title]))
+    rows = [row for row in rows[title:] if row != [""]]
     if not rows or len(rows[0]) == 1:
-        return 0, 0, 0
+        return 0, False, 0, 0
     width = len(rows[0])
     even = sum(len(row) == width or row[width:] == [""] for row in rows) / len(rows)
     cells = [cell for row in rows[:10] for cell in row]
     mixed = sum(bool(re.search("[\t;,|]", cell)) and not resembles_value(cell) for cell in cells)
-    return even, -mixed / len(cells), width
+    return even, not has_title, -mixed / len(cells), width
 
 
 def title_rows(rows: list[Row], has_header: bool) -> int:
     """Return the number of rows above the table.
 
-    Those rows are empty, or narrower than the table, or mostly empty with nothing at their end. The
-    row below them must look like a header.
+    Those rows are empty, or narrower than the table, or mostly empty with nothing at their end, or
+    set off from a header by an empty row. The row below them must look like a header.
     """
     blank = len([*itertools.takewhile(lambda row: row == [""], rows)])
     widths = Counter(len(row) for row in rows if any(row))
@@ -217,6 +223,8 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
     for at, row in enumerate(rows):
         is_sparse = not row[-1] and sum(map(bool, row)) <= filled / 2
         if len(row) < width or is_sparse or (row[0].startswith("# ") and len(row) != width):
+            continue
+        if at == blank and _is_set_off(rows[at + 1 :], width):
             continue
         if at == blank or len(row) != width:
             return blank
@@ -229,7 +237,16 @@ def title_rows(rows: list[Row], has_header: bool) -> int:
     return blank
 
 
+def _is_set_off(rows: list[Row], width: int) -> bool:
+    """Return whether `rows` begin with an empty row, and go on with an unmistakable header."""
+    if len(rows) < 3 or any(rows[0]) or len(first := rows[1]) != width or not any(rows[2]):
+        return False
+    is_names = not any(cell in MISSING or _is_value(cell) for cell in first)
+    return is_names and any(map(_holds_values, _columns(first, rows[2:])))
+
+
 def _columns(first: Row, body: list[Row]) -> list[list[str]]:
+    """Return the non-empty cells of `body` that stand below each cell of the row `first`."""
     rows = [row for row in body if len(row) >= len(first) and row[: len(first)] != first]
     return [[row[at] for row in rows if row[at]] for at in range(len(first))]
 
@@ -243,33 +260,49 @@ def _is_value(cell: str) -> bool:
 
 
 def is_header(first: Row, body: list[Row], known: Sequence[str]) -> tuple[bool, bool]:
-    """Return whether the row `first` is a header, and whether that is beyond doubt."""
-    if {*map(folded, first)} & {*map(folded, known)} and not all(map(_is_value, first)):
+    """Return whether the row `first` is a header, and whether that is beyond doubt.
+
+    `known` has the names that the user or the table's first file gives the columns.
+    """
+    names = {*map(folded, known)}
+    strangers = [cell for cell in first if folded(cell) not in names]
+    if len(strangers) < len(first) and not any(map(_is_value, strangers)):
         return True, True
     pairs = [
         (cell, cells) for cell, cells in zip(first, _columns(first, body), strict=True) if cell
     ]
-    values = [cell for cell, _ in pairs if _is_value(cell)]
+    values = [(cell, cells) for cell, cells in pairs if _is_value(cell)]
+    # Pivot tables name their columns after years, dates or consecutive numbers. But one amount in a
+    # row of data may well look like a year.
+    differing = [cell for cell, cells in values if _differs(cell, cells)]
+    is_unlike = len(differing) == len(values) or not all(map(_YEAR.fullmatch, differing))
+    years = [int(cell) for cell, _ in values if _YEAR.fullmatch(cell)]
+    steps = {later - earlier for earlier, later in itertools.pairwise(years)}
+    is_series = len(years) == len(values) and len(steps) == 1 and steps != {0}
     for cell, cells in pairs:
-        is_name = not _is_value(cell) and cell not in MISSING and cell not in cells
-        if is_name and _holds_values(cells):
-            return True, True
+        is_word = any(map(str.isalpha, cell)) and not _is_value(cell) and cell not in MISSING
+        if is_word and cell not in cells and _holds_values(cells):
+            # Beside values that are like those below them, the word may be one such as "unknown".
+            return True, is_unlike or is_series
     if not values:
         # All is text. A name rarely recurs in its own column, or differs from file to file.
         recurring = sum(cell in cells for cell, cells in pairs)
         return recurring <= len(pairs) / 2, not recurring and not known
-    # Pivot tables name their columns after years, dates or consecutive numbers.
-    if len(values) > 1 and all(re.fullmatch(r"(19|20)\d\d", each) for each in values):
-        steps = {int(later) - int(earlier) for earlier, later in itertools.pairwise(values)}
-        if len(steps) == 1 and steps != {0}:
-            return True, False
-    differs = any(
-        cells and _is_value(cell) and _shape(cell) not in map(_shape, cells)
-        for cell, cells in pairs
-    )
     is_range = len(first) > 2 and first == [*map(str, range(len(first)))]
-    return differs or is_range or (not body and len(values) < len(pairs) / 2), False
+    is_alone = not body and len(values) < len(pairs) / 2
+    return is_unlike or is_series or is_range or is_alone, False
+
+
+def _differs(value: str, cells: list[str]) -> bool:
+    """Return whether `value` is of another kind than the `cells` below it."""
+    if _YEAR.fullmatch(value) and cells:
+        return sum(bool(re.fullmatch(r"\d{4}", cell)) for cell in cells) < len(cells) / 2
+    return bool(cells) and _shape(value) not in map(_shape, cells)
 
 
 def _shape(cell: str) -> str:
-    return "date" if times.resembles(cell) else "value" if _is_value(cell) else "text"
+    if times.resembles(cell):
+        return "date"
+    if not _is_value(cell):
+        return "text"
+    return "with a unit or a word" if re.search(r"(?i)[%$€£¥a-df-z]", cell) else "number"

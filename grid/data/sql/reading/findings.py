@@ -12,16 +12,21 @@ from typing import Any
 
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Note
-from grid.data.sql.reading import times
-from grid.data.sql.reading.columns import Cell, Evidence, Reading
+from grid.data.sql.reading import notations, times
+from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
 from grid.data.sql.reading.csv_text import shown
-from grid.data.sql.reading.notations import COMMA, POINT, Calendar, Digits
+from grid.data.sql.reading.notations import COMMA, ORDERS, POINT, Calendar, Digits
 from grid.data.sql.reading.options import literal, sql_type
 from grid.data.sql.table import Remark
 
 LAYOUTS_SHOWN = 5
 """The number of different layouts among a table's files that DESCRIBE prints."""
 FUNCTIONS = {"tsv": "read_csv"}
+_NOT_REPEATED = (
+    *("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet"),
+    "as_text",
+)
+"""The options that DESCRIBE doesn't copy from the query, because it prints their outcome."""
 
 
 def explained(
@@ -29,53 +34,41 @@ def explained(
     kind: str,
     evidence: Mapping[str, Evidence],
     readings: Mapping[str, Reading],
-    demanded: Mapping[str, Any],
+    rules: Mapping[str, Rules],
     notes: Sequence[Note],
     options: Mapping[str, Any],
 ) -> tuple[dict[str, str], tuple[Remark, ...]]:
     """Return why columns of the table `name` stayed text, and the remarks about the table.
 
-    `kind` is the files' format, and `demanded` has the types that the user gave. Raises SqlError if
-    a column's values don't fit such a type.
+    `kind` is the files' format. Raises SqlError if a column's values don't fit the type that the
+    user has given it.
     """
     import pyarrow as pa
 
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text, remarks = {}, [*warnings(notes)]
-    has_commas = any(each.notation == COMMA for each in readings.values()) or any(
-        note.kind == "layout" and "delim = ';'" in note.text for note in notes
-    )
+    layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
+    has_commas = "delim = ';'" in layouts or any(r.notation == COMMA for r in readings.values())
     for column, known in evidence.items():
-        reading, wanted = readings[column], demanded.get(column)
+        reading, wanted = readings[column], rules[column].kind
         if wanted not in (None, reading.kind):
             reason = _reason(column, known, function)
             raise SqlError(f"the column {column} can't be {sql_type(wanted)}, because {reason}")
-        if reading.kind == pa.string() and wanted is None and known.is_text:
-            why_text[column] = (
-                f"the column {column} is text, because {_reason(column, known, function)}"
-            )
+        if wanted is not None or not known.is_text:
+            continue
+        if reading.kind != pa.string():
+            doubt = _doubt(column, known, reading, function, has_commas, "delim = ','" in layouts)
+            remarks += [Remark(doubt, "used", column)] * bool(doubt)
+        elif rules[column].is_used_as_text and (why := _kept(column, known, function)):
+            why_text[column] = why
+            remarks.append(Remark(why, "unparsed", column))
+        else:
+            why = f"the column {column} is text, because {_reason(column, known, function)}"
+            why_text[column] = why
             if known.rivals or (known.resembles_values and not known.sorts_as_text):
-                when = "used" if known.rivals else "compared"
-                remarks.append(Remark(why_text[column], when, column))
-        elif (cell := known.old_year) and wanted is None:
-            said = (
-                f"the column {column} has two-digit years, such as {_quoted(cell)}. Years up to 68 "
-                f"were read as 20xx. To keep the text, write {function}(…, types = "
-                f"{literal({column: 'VARCHAR'})})"
-            )
-            remarks.append(Remark(said, "used", column))
-        elif (
-            has_commas
-            and known.example
-            and pa.types.is_floating(reading.kind)
-            and ((known.kinds or {}).get(COMMA) == pa.int64())
-        ):
-            said = (
-                f"the points in the column {column}, as in {_quoted(known.example)}, were read as "
-                f"decimal points. To choose, write {function}(…, thousands = '.') or "
-                "decimal_separator = '.'"
-            )
-            remarks.append(Remark(said, "used", column))
+                remarks.append(Remark(why, "used" if known.rivals else "compared", column))
+            if known.invisible:
+                remarks.append(Remark(_invisible(column, known.invisible), "matched", column))
     calls = _calls(function, name, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
     return why_text, tuple(remarks)
@@ -91,6 +84,90 @@ def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
 
 def _quoted(cell: Cell) -> str:
     return f"'{shown(cell.text)}' ({cell.file}{f', row {cell.row}' if cell.row else ''})"
+
+
+def _doubt(
+    column: str,
+    known: Evidence,
+    reading: Reading,
+    function: str,
+    has_commas: bool,
+    is_comma_separated: bool,
+) -> str:
+    """Return a sentence if a column's notation may be wrong although it fits, and otherwise "".
+
+    `has_commas` says that the table seems to come from a country with decimal commas.
+    """
+    import pyarrow as pa
+
+    notation, example = reading.notation, known.example
+    keep = f"To keep the text, write {function}(…, types = {literal({column: 'VARCHAR'})})"
+    if known.old_year:
+        return (
+            f"the column {column} has two-digit years, such as {_quoted(known.old_year)}. Years up "
+            f"to 68 were read as 20xx. {keep}"
+        )
+    if example is None:
+        return ""
+    # Versions and part numbers look like this. Of such dates, only 25.12.23 is a common spelling.
+    is_short = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text)
+    if is_short and isinstance(notation, Calendar) and notation in ORDERS:
+        pattern = times.pattern_of(example.text, notation.order)
+        return (pattern != "%d.%m.%y") * (
+            f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
+            f"otherwise dateformat = {literal(pattern)}"
+        )
+    if not pa.types.is_floating(reading.kind):
+        return ""
+    if notation == COMMA and is_comma_separated and re.fullmatch(r"\d+,\d+", example.text):
+        return (
+            f"the column {column}, with {_quoted(example)}, was read as numbers rather than lists. "
+            f"{keep}, and otherwise decimal_separator = ','"
+        )
+    return (has_commas and (known.kinds or {}).get(COMMA) == pa.int64()) * (
+        f"the points in the column {column}, as in {_quoted(example)}, were read as decimal "
+        f"points. To choose, write {function}(…, thousands = '.') or decimal_separator = '.'"
+    )
+
+
+def _invisible(column: str, cell: Cell) -> str:
+    """Return the sentence for a text that doesn't equal what a user would type."""
+    name = _as_name(column)
+    if "\u00a0" in cell.text:
+        what, remedy = "non-breaking spaces", f"Write replace({name}, chr(160), ' ')"
+    elif cell.text != cell.text.strip():
+        what, remedy = "spaces around its values", f"Write trim({name})"
+    else:
+        what, remedy = "accents apart from their letters", "Convert the file with: uconv -x nfc"
+    return (
+        f"the column {column} has {what}, as in {_quoted(cell)}, so texts that look equal may "
+        f"differ. {remedy}"
+    )
+
+
+def _as_name(column: str) -> str:
+    return column if column.isidentifier() else '"' + column.replace('"', '""') + '"'
+
+
+def _kept(column: str, known: Evidence, function: str) -> str:
+    """Return the sentence for a column that stayed text for the query's sake, or "" if its values
+    would be text in any case.
+    """
+    import pyarrow as pa
+
+    cell = known.culprit or known.example
+    if cell is None or known.is_quoted or not known.resembles_values:
+        return ""
+    guessed = notations.DATES + notations.NUMBERS * known.has_unquoted
+    if not (found := notations.parsed(pa.array([cell.text]), guessed)):
+        return ""
+    kind = next(iter(found.values())).type
+    choices = literal({column: "DOUBLE" if kind == pa.int64() else sql_type(kind)})
+    return (
+        f"the column {column} stays as it is spelled, such as {_quoted(cell)}, because the query "
+        f"treats it as text. To choose, write {function}(…, types = {choices}) or "
+        f"{literal({column: 'VARCHAR'})}"
+    )
 
 
 def _reason(column: str, known: Evidence, function: str) -> str:
@@ -124,8 +201,8 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         formatted = f"{function}(…, dateformat = '%d/%m/%Y')"
         return f"{has}. Correct such cells, or give their format, as in {formatted}"
     kind = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
-    quoted = column if column.isidentifier() else '"' + column.replace('"', '""') + '"'
-    remedy = f"{has}. Correct such cells, or write try_cast({quoted} AS {kind}) to make them null"
+    cast = f"try_cast({_as_name(column)} AS {kind})"
+    remedy = f"{has}. Correct such cells, or write {cast} to make them null"
     words = [each.text for each in (culprit, example) if not re.search(r"\d", each.text)]
     if words and function == "read_csv":
         remedy += f", or read_csv(…, nullstr = {literal(shown(words[0]))})"
@@ -163,8 +240,7 @@ def _calls(
     fixed["types"] = {
         column: kind for column, each in parsed.items() if (kind := sql_type(each.kind))
     }
-    settled = ("delim", "quote", "escape", "header", "skip", "encoding", "types", "format", "sheet")
-    fixed |= {key: value for key, value in options.items() if key not in settled}
+    fixed |= {key: value for key, value in options.items() if key not in _NOT_REPEATED}
     rest = "".join(f", {key} = {literal(value)}" for key, value in fixed.items() if value != {})
     layouts = {note.text: note.file for note in reversed(notes) if note.kind == "layout"}
     if len(layouts) == 1:

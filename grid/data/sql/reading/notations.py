@@ -73,6 +73,8 @@ class Digits:
         number = rf"(\d*{groups})([{self.decimal}]\d+)?(e[-+]?\d+)?"
         if not pc.all(matches(rf"(?i)^[-+\x{{2212}}]?({number}|nan|inf|infinity)$")).as_py():
             raise ValueError("a value is no number")
+        # With dots, four groups may be an IP address. If both separators are decimal ones, nothing
+        # shows that the comma in `1,500` is, too.
         unless = {",": _IP_ADDRESS, ".,": r"^\D?[1-9]\d?\d?,\d\d\d$"}.get(self.decimal)
         if unless and pc.any(matches(unless)).as_py():
             raise ValueError("a value may mean something else")

@@ -20,6 +20,8 @@ DICTIONARY_BYTES_MAX = 128 << 10
 """The size at which Parquet's writer gives up a column's dictionary. With its default of 1 MiB, it
 spends half of its time on dictionaries for columns whose values don't repeat.
 """
+RUN_BYTES = 1 << 20
+"""The amount of small blocks that are typed together."""
 
 
 class Share(NamedTuple):
@@ -66,6 +68,35 @@ def read_share(
         return Share(reader.evidence, dict(reader.readings or {}), file, [*reader.notes.values()])
 
 
+class _Block(NamedTuple):
+    rows: Any
+    """An Arrow table, as a reader has yielded it."""
+    file: str
+    row: int | None
+    """The number of its first row in the file, or None if that is unknown."""
+
+
+def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
+    """Group consecutive blocks that have the same schema, until a group has `RUN_BYTES`.
+
+    The first block stays alone, because it always adds to the evidence.
+    """
+    yield from ([first] for first in itertools.islice(blocks, 1))
+    run: list[_Block] = []
+    size = 0
+    for block in blocks:
+        if run and not block.rows.schema.equals(run[0].rows.schema, check_metadata=True):
+            yield run
+            run, size = [], 0
+        run.append(block)
+        size += block.rows.get_total_buffer_size()
+        if size >= RUN_BYTES:
+            yield run
+            run, size = [], 0
+    if run:
+        yield run
+
+
 class _Reader:
     """Gathers the evidence of a share's blocks, and parses them while one decision suits all."""
 
@@ -79,26 +110,46 @@ class _Reader:
         self.file = chunks[0].file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
         options = OF_871222D if chunks[0].options is None else chunks[0].options
+        # Release 871222d keeps the keys `id` and `ID` of JSON apart.
+        self._matches_names = chunks[0].options is not None or chunks[0].kind != "json"
         self._rules = functools.cache(functools.partial(columns.rules_of, options=options))
 
     def tables(self) -> Iterator[Any]:
+        """Yield the typed rows. After a decision is overturned, only gather evidence."""
+        import pyarrow as pa
+
+        for run in _runs(self._blocks()):
+            # Typing a block has a high fixed cost, so the blocks of small files are typed together.
+            # If that adds to the evidence, we need to know the file and the row of each cell.
+            if len(run) > 1:
+                before = dict(self.evidence), self.readings, self.is_whole
+                table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
+                if self.evidence == before[0]:
+                    yield from [table] * self.is_whole
+                    continue
+                self.evidence, self.readings, self.is_whole = before
+            for block in run:
+                table = self._typed(block)
+                yield from [table] * self.is_whole
+
+    def _blocks(self) -> Iterator[_Block]:
         for chunk in self._chunks:
-            self.file, row = chunk.file.name, 1
+            row = 1
             for block in blocks.read(chunk, self._given):
                 if isinstance(block, Note):
                     self.notes.setdefault((block.kind, block.file), block)
                     continue
-                names = block.schema.names
-                if chunk.options is not None:
-                    names = schemas.respelled(names, self.evidence or self.readings or ())
-                table = self._typed(block, names, None if chunk.start else row)
+                yield _Block(block, chunk.file.name, None if chunk.start else row)
                 row += len(block)
-                if self.is_whole:
-                    yield table
 
-    def _typed(self, block: Any, names: list[str], row: int | None) -> Any:
+    def _typed(self, source: _Block) -> Any:
+        """Add a block to the evidence, and return its rows with the types that were decided."""
         import pyarrow as pa
 
+        block, self.file, row = source
+        names = block.schema.names
+        if self._matches_names:
+            names = schemas.respelled(names, self.evidence or self.readings or ())
         found: dict[str, Any] = {}
         fields = [*zip(names, block.schema, block.columns, strict=True)]
         if not self._is_final:

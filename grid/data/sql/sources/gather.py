@@ -63,13 +63,18 @@ def gather(query: str, given: Mapping[str, Any], read: bool = True) -> dict[str,
 
 
 def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table]:
+    from grid.data.sql.reading import text_uses
+
     tables: dict[str, Table] = {}
     asked: dict[str, databases.Described] = {}
+    names = views.named(query, given)
+    used = _call(read_views, names) if names else {}
+    as_text = text_uses.find([query, *(view.query for view in used.values())])
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
         """Add `source` to `tables` under `key`. The query `within` calls it `name`."""
         try:
-            found = _open(name, source, reader, within, is_own)
+            found = _open(name, source, replace(reader, as_text=as_text), within, is_own)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
         if isinstance(found, Postgres | Sqlite):
@@ -87,8 +92,6 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
 
     for key, (name, source, reader) in _named(query, given).items():
         add(key, name, source, reader, query, is_own=True)
-    names = views.named(query, given)
-    used = _call(read_views, names) if names else {}
     # A view's tables get keys of the form "TABLE of VIEW". A view that the query uses only
     # indirectly gets the key "view NAME". Such keys can't clash with a table of the same name that
     # the query uses directly.

@@ -1,0 +1,138 @@
+"""Finds the columns that a query treats as text, before any table has been read.
+
+A query may parse a column by itself, as in `to_date(day, '%m/%d/%Y')` or `replace(n, '.', '')`. It
+then needs the column as the file spells it. If the reader had turned `1.234,56` into a number, the
+query would fail or compute with 123456. The readers therefore leave such a column as text, unless
+its values are in the plain notation of programs, which no query needs to parse.
+
+No schema is known yet, so columns are matched by name alone. A name that stands for another, such
+as an alias, is linked to it. If one name is treated as text, so are all that are linked to it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from sqlglot import exp
+
+from grid.data.sql.language import parsing
+
+_TAKES_TEXT = re.compile(
+    r"regexp_\w+|(str|string)_(split|to)\w*|(try_)?strptime|split(_part)?|substr(ing)?(_index)?"
+    r"|[blr]?trim|[lr]pad|(bit_|char_|character_|octet_)?length|len|(starts|ends)_with|sha\d+"
+    r"|concat(_ws)?|replace|translate|left|right|lower|upper|initcap|reverse|repeat|contains"
+    r"|strpos|instr|position|overlay|find_in_set|levenshtein|ascii|md5|digest|encode|string_agg"
+)
+_TAKES_FORMAT = re.compile(r"to_(date|time|unixtime|timestamp\w*)")
+"""Matches the functions that parse text if they are given a format."""
+_RETURNS_ARGUMENT = re.compile(
+    r"coalesce|nullif|ifnull|nvl2?|min|max|greatest|least|lag|lead|(any|first|last|nth)_value"
+    r"|array_agg|make_array|unnest"
+)
+_TEXT_OPERATORS = (
+    *(exp.DPipe, exp.Like, exp.ILike, exp.SimilarTo, exp.RegexpLike, exp.RegexpILike),
+    *(exp.Substring, exp.Trim, exp.StrPosition, exp.Overlay),
+)
+_WRAPPERS = (
+    *(exp.Paren, exp.Alias, exp.Window, exp.Filter, exp.Order, exp.IgnoreNulls, exp.Subquery),
+    *(exp.Any, exp.All, exp.Bracket),
+)
+_PLAIN = re.compile(
+    r"-?\d+(\.(?!\d{3}$)\d+)?|\d{4}-\d\d-\d\d([ T][\d:.]+(Z|[-+][\d:]+)?)?|\d\d:\d\d[\d:.]*"
+)
+"""Matches strings that can be compared with a typed column. `1.500` may be a file's 1500."""
+
+
+def find(queries: Sequence[str]) -> tuple[str, ...]:
+    """Return the lower-case names of the columns that any of `queries` may treat as text.
+
+    The name "*" stands for all columns, because a query can rename columns without naming them.
+    """
+    found: list[str] = []
+    links: dict[str, list[str]] = defaultdict(list)
+    for query in queries:
+        if (statement := parsing.parse(query)) is None:
+            found += [token.text.lower() for token in parsing.tokens(query)]
+            continue
+        for node in statement.tree.walk():
+            if _takes_text(node):
+                found += _names(_values(*node.iter_expressions()))
+            for group in _same_type(node):
+                values = _values(*group)
+                names = _names(values)
+                if any(_is_spelled(each, node) for each in values):
+                    found += names
+                # A range says nothing about spelling, and needs the typed values.
+                if not isinstance(node, exp.GT | exp.GTE | exp.LT | exp.LTE | exp.Between):
+                    for name in names:
+                        links[name] += names
+    for name in found:
+        found += links.pop(name, ())
+    return tuple(sorted({*found}))
+
+
+def _takes_text(node: exp.Expr) -> bool:
+    if not isinstance(node, exp.Anonymous):
+        return isinstance(node, _TEXT_OPERATORS)
+    name, has_format = node.name.lower(), len(node.expressions) > 1
+    return bool(_TAKES_TEXT.fullmatch(name) or (has_format and _TAKES_FORMAT.fullmatch(name)))
+
+
+def _is_spelled(value: exp.Expr, user: exp.Expr) -> bool:
+    """Return whether `value` is a string that only a column of text can meet in `user`."""
+    # `coercions.py` lets a typed column be compared with the empty string.
+    is_accepted = not value.name and isinstance(user, exp.EQ | exp.NEQ)
+    return value.is_string and not is_accepted and not _PLAIN.fullmatch(value.name)
+
+
+def _same_type(node: exp.Expr) -> Iterator[Sequence[exp.Expr]]:
+    """Yield each group of expressions and names to which `node` gives one type."""
+    if isinstance(node, exp.Predicate):
+        yield [*node.iter_expressions()]
+    elif isinstance(node, exp.Alias):
+        yield [node.this, node.args["alias"]]
+    elif isinstance(node, exp.Case | exp.Anonymous):
+        yield [node]
+        if isinstance(node, exp.Case) and node.this:
+            yield [node.this, *(branch.this for branch in node.args["ifs"])]
+    elif isinstance(node, exp.SetOperation):
+        yield from zip(node.this.selects, node.expression.selects, strict=False)
+    elif isinstance(node, exp.TableAlias) and node.parent:
+        inner = node.parent.this
+        items = inner.selects if isinstance(inner, exp.Query) else []
+        is_unnamed = isinstance(node.parent, exp.Table) or any(each.is_star for each in items)
+        yield from zip(
+            node.columns, [exp.Star()] * len(node.columns) if is_unnamed else items, strict=False
+        )
+
+
+def _values(*nodes: exp.Expr) -> list[exp.Expr]:
+    """Return the expressions whose values `nodes` may return unchanged.
+
+    For `coalesce(a, max(b), c + 1)`, those are `a`, `b` and `c + 1`.
+    """
+    found, waiting = [], [*nodes]
+    while waiting:
+        node = waiting.pop()
+        is_call = isinstance(node, exp.Anonymous) and _RETURNS_ARGUMENT.fullmatch(node.name.lower())
+        if is_call or isinstance(node, exp.Distinct | exp.Tuple | exp.Array):
+            waiting += node.expressions
+        elif isinstance(node, exp.Query) and not isinstance(node, exp.Subquery):
+            waiting += node.selects
+        elif isinstance(node, exp.Case):
+            results = (*(each.args["true"] for each in node.args["ifs"]), node.args.get("default"))
+            waiting += filter(None, results)
+        elif isinstance(node, _WRAPPERS) or (
+            isinstance(node, exp.Cast) and node.to.is_type(*exp.DataType.TEXT_TYPES)
+        ):
+            waiting.append(node.this)
+        else:
+            found.append(node)
+    return found
+
+
+def _names(values: list[exp.Expr]) -> list[str]:
+    kinds = (exp.Column, exp.Identifier, exp.Star)
+    return [each.name.lower() for each in values if isinstance(each, kinds)]
