@@ -22,6 +22,7 @@ class Submission(msgspec.Struct):
     env: dict[str, str] = {}
     needs: tuple[str, ...] = ()
     models: tuple[str, ...] = ()
+    lock: str | None = None
 
 
 def pack(
