@@ -220,7 +220,10 @@ def test_warning_is_printed_only_if_the_query_depends_on_the_guess(
         grid.sql(query)
         printed = capsys.readouterr().err
         assert said in printed if said else not printed
-    for query in ("SELECT max(k), sum(n) FROM 'a.csv'", "SELECT k, n::INT FROM 'a.csv'"):
+    for query in (
+        "SELECT max(k), sum(n) FROM 'a.csv'",
+        "SELECT count(k), max(n::INT) FROM 'a.csv'",
+    ):
         with pytest.raises(
             grid.SqlError, match=r"column n is text.*'\?' \(a.csv, row 3\)"
         ) as error:

@@ -135,7 +135,8 @@ def _suspects(said: str, uses: list[tuple[str, Any]], texts: Mapping[str, str]) 
     from sqlglot import exp
 
     words = {*re.findall(r"\w+", said.lower())}
-    uses = [(name, user) for name, user in uses if name in texts]
+    # `count` takes any type, so it can't have caused the error.
+    uses = [(name, user) for name, user in uses if name in texts and _function(user) != "count"]
     named = [name for name, user in uses if _function(user) in words]
     computed = [
         name

@@ -158,7 +158,7 @@ class _Reader:
                 self.evidence[name], found[name] = columns.examined(
                     known, values, field, self._rules(name), self.file, row
                 )
-            now = {name: known.reading(self._rules(name)) for name, known in self.evidence.items()}
+            now = columns.decided(self.evidence, {n: self._rules(n) for n in self.evidence})
             self.readings = now if self.readings is None else self.readings
             self.is_whole = self.is_whole and now == self.readings
             self.is_whole = self.is_whole and not any(
