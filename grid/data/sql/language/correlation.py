@@ -1,4 +1,4 @@
-"""Lets a subquery that is used as a value relate to the outer query in any way.
+"""Rules for subqueries that are used as values, above all those that refer to the outer query.
 
 DataFusion turns such a subquery into a join, and can do so only if each condition on an outer
 column has the form `inner_column = outer_expression`. It refuses a running total such as
@@ -39,12 +39,25 @@ _KEY = "coalesce('=' || CAST($1 AS TEXT), '')"
 def _value(node: exp.Expr, context: Context) -> exp.Expr | None:
     query = node.this
     is_tested = isinstance(node.parent, exp.Any | exp.All) or node.arg_key == "query"
-    if "field" not in node.meta or is_tested or not is_correlated(query):
+    if "field" not in node.meta or is_tested:
         return None
     if is_total(query):
+        _without_having(query)
         decorrelate(query, node)
-        return None
-    return _look_up(node, query)
+        if not any(map(query.args.get, ("limit", "offset", "qualify"))):
+            return None
+    if is_correlated(query):
+        return _look_up(node, query)
+    # DataFusion believes that the value can't be null if its column can't, even if there is no row.
+    # It believes that of no function's result, and `greatest` returns its only argument.
+    return call("greatest", node)
+
+
+def _without_having(query: exp.Expr) -> None:
+    """Move HAVING into the item of a subquery. DataFusion may lose it when it makes the join."""
+    if having := query.args.pop("having", None):
+        item = query.expressions[0].unalias()
+        item.replace(build("CASE WHEN $1 THEN $2 END", having.this, item.copy()))
 
 
 def _look_up(node: exp.Expr, query: exp.Expr) -> exp.Expr | None:

@@ -147,5 +147,5 @@ def with_items(key: exp.Expr, select: exp.Expr) -> exp.Expr:
         if isinstance(each, exp.Column) and not each.table and each.name in items:
             value = items[each.name].copy()
             each.replace(value if each.parent is holder else operand(value))
-    value = holder.this.pop()
-    return value
+    result: exp.Expr = holder.this.pop()
+    return result

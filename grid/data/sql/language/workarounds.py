@@ -134,3 +134,32 @@ def _sliding_booleans(node: exp.Expr, context: Context) -> None:
     function = node.this.this if isinstance(node.this, exp.Filter) else node.this
     if name := {"bool_and": "min", "bool_or": "max"}.get(function.name.lower()):
         function.set("this", name)
+
+
+@rule(exp.Sub)
+def _days_between(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Subtract dates as numbers. DataFusion fails if it estimates a filter on their difference."""
+    if is_a(node.this, "date32") and is_a(node.expression, "date32"):
+        return build("CAST($1 AS BIGINT) - CAST($2 AS BIGINT)", node.this, node.expression)
+    return None
+
+
+@rule(exp.Window)
+def _keys_with_inequalities(node: exp.Expr, context: Context) -> None:
+    """Allow a key such as `abs(k) < 3`, by which DataFusion fails to see that it has sorted.
+
+    It computes an expression that is used twice beforehand, and then sorts by a plain column.
+    """
+    order = node.args.get("order")
+    keys = [each.this for each in order.expressions] if order else []
+    for key in [*keys, *(node.args.get("partition_by") or ())]:
+        if key.find(exp.LT, exp.LTE, exp.GT, exp.GTE, exp.Between):
+            key.replace(build("greatest($1, $1)", key.copy()))
+
+
+@rule(exp.Rollup, exp.Cube, exp.GroupingSets)
+def _grouping_keys(node: exp.Expr, context: Context) -> None:
+    """Put brackets around a key such as `(a + b) / 2`, whose start would be read as a list."""
+    for key in list(node.expressions):
+        if isinstance(key, exp.Binary | exp.Predicate):
+            key.replace(exp.Paren(this=key.copy()))

@@ -32,7 +32,7 @@ PLANS = (
 ROWS_SHOWN = 6
 EQUAL, REFUSED, DUCKDB_REFUSED = "equal", "refused by us", "refused by DuckDB"
 DIFFERENT, FAILED = "different", "internal error"
-_INTERNAL = re.compile(r"(?i)internal error|panic|bug in DataFusion")
+_INTERNAL = re.compile(r"(?i)internal error|assertion failed|panic|bug in DataFusion")
 
 
 class Outcome(NamedTuple):

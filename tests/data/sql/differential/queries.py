@@ -211,7 +211,7 @@ class Generator:
 
     def key(self, kind: str, scope: Scope) -> str:
         """Return an expression to group or sort by. A bare literal would mean a position."""
-        text = self.value(kind, scope, 1)
+        text = self.value(kind, scope, self.random.choice((1, 1, 1, 2)))
         is_literal = text.strip("(- )") in (*expressions.LITERALS[kind], "15e-1", "32768")
         return f"coalesce({text}, NULL)" if is_literal else text
 
