@@ -113,3 +113,21 @@ SELECT id FROM a WHERE k NOT IN (1, 2, 5, 7) OR k NOT IN (3, 4, 8, 9)
 SELECT a.id FROM a JOIN b ON a.k = b.k ORDER BY b.id DESC, -a.id LIMIT 20
 SELECT k, a.id, b.id, c.id FROM a FULL JOIN b USING (k) FULL JOIN b c USING (k) WHERE k > 8
 SELECT -(v + 1), (v + 1) * 2 - 1, sum(id + v + 1) + 1 FROM a GROUP BY v + 1
+FROM a JOIN b USING (k) SELECT a.id, b.id WHERE b.v > 2
+SELECT id FROM a SEMI JOIN b USING (k) ANTI JOIN b c ON a.v = c.id
+SELECT a.id, n FROM a LEFT JOIN (b JOIN (SELECT id n FROM b) c ON v = n) ON a.id = b.id
+SELECT id, CASE WHEN v > 2 THEN v ELSE 0.5 END FROM b UNION ALL SELECT 0.5, 1
+SELECT id, k IN (SELECT k FROM b), k NOT IN (SELECT k + 1 FROM b WHERE b.v = a.v), EXISTS (SELECT 1 FROM b WHERE b.k > a.k) FROM a
+SELECT id, v > ALL (SELECT k FROM b WHERE b.s = a.s), v <> ANY (SELECT v FROM b WHERE b.id = a.id) FROM a
+SELECT id, (SELECT sum(v) FROM b WHERE b.day <= a.day OR a.k IS NULL) FROM a
+SELECT id, (SELECT s FROM b WHERE b.id = a.k), (SELECT v FROM b WHERE b.k = a.k ORDER BY day DESC LIMIT 1) FROM a
+SELECT id, (SELECT count(*) FROM b WHERE b.k = a.k HAVING count(*) <> 2) FROM a
+SELECT id FROM b WHERE (SELECT 1 FROM a WHERE id + v < 0) IS NULL
+SELECT DISTINCT ON (a.v) a.v AS x, b.id + 0.5 AS y FROM a LEFT JOIN b USING (k) ORDER BY a.v, x DESC, y
+SELECT k, 1, count(*) FROM a GROUP BY ALL HAVING k > 3
+SELECT DISTINCT (k > 3) IS NOT TRUE FROM a
+SELECT id, count(*) OVER (PARTITION BY abs(k) < 3), bool_and(v > 1) OVER (ORDER BY id ROWS 2 PRECEDING), sum(DISTINCT v) OVER (ORDER BY id ROWS 9 PRECEDING) FROM a
+SELECT count(*) FROM a GROUP BY ROLLUP ((id + v) % 3)
+SELECT a.id FROM a LEFT JOIN b USING (k) WHERE a.day - b.day = 5
+SELECT id, ceil(CAST(v + 1.5 AS DECIMAL(3, 1)) * 10), round(CAST(v / 4.0 AS DECIMAL(9, 4)), 1) > CAST(k AS DECIMAL(9, 4)) FROM b
+SELECT id, ifnull(day, DATE '2020-01-01') - day FROM b
