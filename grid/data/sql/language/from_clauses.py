@@ -7,7 +7,7 @@ that result are added to the query's `Scope`.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from sqlglot import exp
 
@@ -16,8 +16,19 @@ from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import identifier
 from grid.data.sql.language.scopes import Ctes, Field, Scope, matching, named
 
-if TYPE_CHECKING:
-    from grid.data.sql.language.names import Resolver
+
+class Resolver(Protocol):
+    """The parts of `names.Resolver` that a FROM clause needs. They are documented there."""
+
+    text: str
+    tables: dict[str, list[Field] | None]
+
+    def query(self, node: exp.Expr, outer: Scope | None, ctes: Ctes) -> list[Field] | None: ...
+    def expression(self, root: exp.Expr, scope: Scope, ctes: Ctes) -> None: ...
+    def ask(self, node: exp.Expr, ctes: Ctes) -> list[Field] | None: ...
+    def renamed(self, node: exp.Expr, fields: list[Field] | None) -> list[Field] | None: ...
+    def one(self, found: list[Field], word: exp.Expr, known: list[Field]) -> Field: ...
+    def error(self, message: str, node: exp.Expr) -> errors.SqlError: ...
 
 
 class FromClauses:
