@@ -143,6 +143,8 @@ def test_other_dates_of_the_table_settle_the_order_of_day_and_month() -> None:
         ("tags\na|b\nc|d\n", [("a|b",), ("c|d",)], ""),
         ("k,n\nx,1\nTotal,1\n", [("x", 1), ("Total", 1)], "totals"),
         ("k;n\nx;1.500\n", [("x", 1.5)], "thousands = '.'"),
+        ("n;price\n1.200;2,50\n950;3\n", [(1200, 2.5), (950, 3.0)], "as thousands separators"),
+        ("n;price;x\n1.200;2,50;0.5\n", [(1.2, 2.5, 0.5)], "as decimal points"),
         ("id,tags\n1,a|b|c\n2,d|e|f\n", [(1, "a|b|c"), (2, "d|e|f")], ""),
         ("land,2020,2022,2025\nx,1,2,3\n", [("x", 1, 2, 3)], "read as the header"),
         ("size,10 kg\nS,1\n", [("S", 1)], "read as the header"),

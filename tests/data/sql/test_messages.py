@@ -82,6 +82,8 @@ def test_crash_is_not_blamed_on_memory(monkeypatch, signal, modes):
         ("SELECT substr(city) FROM t", "(?i)substr"),
         ("SELECT id FROM t WHERE rank() OVER () = 1", "use QUALIFY"),
         ("SELECT id * 9223372036854775807 FROM t", "integer overflow.*DECIMAL"),
+        ("SELECT x FROM t, unnest([id]) u(x)", r"unnest\(\) among the columns"),
+        ("SELECT x FROM t LATERAL VIEW explode([id]) u AS x", r"unnest\(\) among the columns"),
         ("DROP TABLE t", "only queries"),
     ],
 )
@@ -91,3 +93,12 @@ def test_message_is_in_the_terms_of_sql(text, said):
     message = str(caught.value).splitlines()[0]
     assert re.search(said, message)
     assert not re.search(r"[{}]|Utf8|Int64|Some\(|error:", message)
+
+
+@pytest.mark.parametrize("cells", [("$1,234.50", "-$4"), ("1.234,50 €", "-4 €")])
+def test_advice_for_amounts_with_symbols_gives_their_sum(here, cells):
+    (here / "a.csv").write_text("item;amount\n" + "".join(f"x;{cell}\n" for cell in cells), "utf-8")
+    with pytest.raises(grid.SqlError) as caught:
+        grid.sql("SELECT sum(amount) FROM 'a.csv'")
+    advice = str(caught.value).rpartition("write ")[2]
+    assert list(grid.sql(f"SELECT sum({advice}) FROM 'a.csv'")) == [(1230.5,)]

@@ -15,7 +15,7 @@ from sqlglot import exp
 from grid.data.sql import errors
 from grid.data.sql.language.dialect import build, call, identifier, write
 from grid.data.sql.language.functions.calls import AGGREGATES
-from grid.data.sql.language.tree import is_aggregate, whole_call, with_filter
+from grid.data.sql.language.tree import is_aggregate, own_nodes, whole_call, with_filter
 
 TYPES = {
     "BYTE": "TINYINT",
@@ -262,15 +262,29 @@ def _unpivot(
     return _select(select).where(build("$1 IS NOT NULL", exp.column(value)), copy=False)
 
 
+def _unnest(node: exp.Expr) -> None:
+    """Refuse to join a table with the items of one of its own lists, which DataFusion can't do."""
+    is_joined = isinstance(node.parent, exp.Join | exp.Lateral) and node.arg_key == "this"
+    has_column = any(isinstance(each, exp.Column) for each in own_nodes(node))
+    if node.args.get("view") or (isinstance(node, exp.Unnest) and is_joined and has_column):
+        raise _RefusedError(
+            "a table can't be joined with the items of its own list. Put unnest() among the "
+            "columns instead, as in SELECT id, unnest(tags) AS tag FROM t",
+            "lateral" if node.args.get("view") else "unnest",
+        )
+
+
 _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     exp.Anonymous: _call,
     exp.DataType: _type,
     exp.Fetch: _limit,
     exp.Join: _join,
+    exp.Lateral: _unnest,
     exp.Limit: _limit,
     exp.Pivot: _pivot_statement,
     exp.Select: _using_sample,
     exp.Subquery: _relation,
     exp.Table: _relation,
+    exp.Unnest: _unnest,
     exp.Values: _relation,
 }

@@ -229,7 +229,10 @@ def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dic
 
     If a column doesn't show whether the day or the month comes first, it follows the columns that
     do, provided that they agree and spell dates alike. `12/25/2023` says nothing about `10-11-12`.
+    Likewise, `1.200` is 1200 if all other columns with fractions have decimal commas.
     """
+    import pyarrow as pa
+
     readings = {name: known.reading(rules[name]) for name, known in evidence.items()}
     orders = {name: each.notation for name, each in readings.items() if each.notation in ORDERS}
 
@@ -241,6 +244,10 @@ def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dic
         if known.rivals:
             usual = {order for other, order in orders.items() if spelling(other) == spelling(name)}
             readings[name] = known.reading(rules[name], usual.pop() if len(usual) == 1 else None)
+    floats = [name for name, each in readings.items() if each.kind == pa.float64()]
+    grouped = [name for name in floats if (evidence[name].kinds or {}).get(COMMA) == pa.int64()]
+    if {readings[name].notation for name in floats if name not in grouped} == {COMMA}:
+        readings |= dict.fromkeys(grouped, Reading(pa.int64(), COMMA))
     return readings
 
 

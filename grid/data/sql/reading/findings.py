@@ -15,7 +15,7 @@ from grid.data.sql.readers import Note
 from grid.data.sql.reading import notations, times
 from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
 from grid.data.sql.reading.csv_text import shown
-from grid.data.sql.reading.notations import COMMA, ORDERS, POINT, Calendar, Digits
+from grid.data.sql.reading.notations import COMMA, ORDERS, PLAIN, POINT, Calendar, Digits
 from grid.data.sql.reading.options import literal, sql_type
 from grid.data.sql.table import Remark
 
@@ -117,6 +117,13 @@ def _doubt(
             f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
             f"otherwise dateformat = {literal(pattern)}"
         )
+    kinds = known.kinds or {}
+    if has_commas and kinds.get(COMMA) == pa.int64() and kinds.get(PLAIN) == pa.float64():
+        meaning = "thousands separators" if notation == COMMA else "decimal points"
+        return (
+            f"the points in the column {column}, as in {_quoted(example)}, were read as {meaning}. "
+            f"To choose, write {function}(…, thousands = '.') or decimal_separator = '.'"
+        )
     if not pa.types.is_floating(reading.kind):
         return ""
     if notation == COMMA and is_comma_separated and re.fullmatch(r"\d+,\d+", example.text):
@@ -124,10 +131,7 @@ def _doubt(
             f"the column {column}, with {_quoted(example)}, was read as numbers rather than lists. "
             f"{keep}, and otherwise decimal_separator = ','"
         )
-    return (has_commas and (known.kinds or {}).get(COMMA) == pa.int64()) * (
-        f"the points in the column {column}, as in {_quoted(example)}, were read as decimal "
-        f"points. To choose, write {function}(…, thousands = '.') or decimal_separator = '.'"
-    )
+    return ""
 
 
 def _invisible(column: str, cell: Cell) -> str:
@@ -190,9 +194,9 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     if known.rivals:
         orders = [each.order for each in known.rivals if isinstance(each, Calendar)]
         patterns = (times.pattern_of(example.text, order) for order in orders)
-        choices = " or ".join(f"dateformat = {literal(each)}" for each in patterns)
+        choices = " or ".join(f"{function}(…, dateformat = {literal(each)})" for each in patterns)
         doubt = f"day and month can't be told apart in {_quoted(example)}"
-        return f"{doubt}. Write {function}(…, {choices})"
+        return f"{doubt}. Write {choices}"
     culprit = culprit or example
     has = f"it has {_quoted(culprit)}" + f" beside {_quoted(example)}" * (example != culprit)
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
@@ -200,6 +204,13 @@ def _reason(column: str, known: Evidence, function: str) -> str:
     if times.resembles(culprit.text):
         formatted = f"{function}(…, dateformat = '%d/%m/%Y')"
         return f"{has}. Correct such cells, or give their format, as in {formatted}"
+    if re.search(r"[%$€£¥]", culprit.text) and notations.resembles_value(culprit.text):
+        has_comma = re.search(r",(\d\d?|\d{4,})(?!\d)", culprit.text)
+        digits = (
+            f"regexp_replace({_as_name(column)}, '[^-0-9{',' if has_comma else '.'}]', '', 'g')"
+        )
+        digits = f"replace({digits}, ',', '.')" if has_comma else digits
+        return f"{has}. To drop such symbols, write {digits}::DOUBLE"
     kind = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
     cast = f"try_cast({_as_name(column)} AS {kind})"
     remedy = f"{has}. Correct such cells, or write {cast} to make them null"
