@@ -16,25 +16,29 @@ first:
 
 `engine/` sets DataFusion up inside a task, `language/` translates the query into its dialect,
 `text.py` finds the query's tables, `errors.py` points at its mistakes, `progress.py` shows a
-progress bar, and `command.py` is the script behind the command `grid sql`.
+progress bar, and `command.py` is the script behind the command `grid sql`. `own_sqlglot.py` keeps
+the SQL parser apart from another version that a script uses.
 
 Only tasks import DataFusion. The command line imports several of these modules, and must work
 without DataFusion and pyarrow. Those two packages are therefore imported only inside functions.
 """
+
+from grid.data.sql import own_sqlglot
+
+own_sqlglot.install()
 
 DATAFUSION = 55
 """The major version of DataFusion whose serialized plans `plan.py` understands."""
 REQUIREMENTS = (
     f"datafusion=={DATAFUSION}.*",
     "pyarrow>=22",
-    "sqlglot==30.41.*",
     "python-calamine>=0.3",
     "xlsxwriter>=3.1",
 )
 """The packages that are installed automatically for a job that uses SQL.
 
 The last two read and write workbooks. They are small, and a folder or a computed path doesn't show
-in advance whether they will be needed.
+in advance whether they will be needed. sqlglot comes with peergrid itself.
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""
