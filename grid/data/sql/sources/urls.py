@@ -95,9 +95,14 @@ def _setting(key: str) -> str:
 def for_submission() -> dict[str, str]:
     """Return the environment that gives a submitted script this process's S3 endpoint and region.
 
-    Without it, the script would read Amazon's bucket of the same name.
+    Without it, the script would read Amazon's bucket of the same name. The job's record must not
+    hold a credential, so an endpoint that has one is replaced by one that `split` refuses likewise.
     """
-    return {names[-1]: _setting(key) for key, names in _VARIABLES.items() if _setting(key)}
+    return {
+        names[-1]: "https://withheld@invalid" if _CREDENTIAL.search(value) else value
+        for key, names in _VARIABLES.items()
+        if (value := _setting(key))
+    }
 
 
 def _web(text: str) -> tuple[str, dict[str, str]]:

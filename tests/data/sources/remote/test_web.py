@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import grid
-from grid.data.sql.sources import places
+from grid.data.sql.sources import places, urls
 from grid.data.sql.sources.remote import failures, web
 from grid.ipc.errors import PackError
 from grid.packing import implied
@@ -240,3 +240,13 @@ def test_iceberg_table_without_a_listing(server: Server, iceberg: Any) -> None:
     assert everything(f"{server.url}/{current}") == expected
     (metadata / "version-hint.text").write_text("1\n")
     assert everything(f"{server.url}/db/t") == expected
+
+
+def test_keys_in_the_endpoint_variable_are_not_submitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", "http://reader:sesame@127.0.0.1:9000")
+    ((name, value),) = urls.for_submission().items()
+    assert "sesame" not in value
+    monkeypatch.delenv("AWS_ENDPOINT_URL")
+    monkeypatch.setenv(name, value)
+    with pytest.raises(grid.SqlError, match="grid secret NAME"):
+        urls.split("s3://lake/a.csv")
