@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import contextlib
 import gzip
 import itertools
 import lzma
@@ -220,6 +221,23 @@ def test_rotation_during_a_poll_discards_that_poll(
         with pytest.raises(log_files.MovedError):
             stream.poll()
     assert stream.drain() == log.written
+
+
+def test_file_that_is_overwritten_during_every_poll_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    log, stream, confirm = Log(tmp_path), Stream(tmp_path / "app.log"), log_files.confirm
+    log.write("0")
+
+    def overwrite_and_confirm(*arguments: Any) -> None:
+        log.path.write_text(f"{int(log.path.read_text()) + 1}\n")
+        confirm(*arguments)
+
+    monkeypatch.setattr(log_files, "confirm", overwrite_and_confirm)
+    monkeypatch.setattr(files, "POLL_S", 0)
+    monkeypatch.setattr(files, "SPOILED_POLLS_MAX", 3)
+    with pytest.raises(OSError, match="overwritten during each of 3 attempts"):
+        files.read(stream.source, True, stream.position)
 
 
 @pytest.mark.parametrize("mode", ["ab", "wb"])
@@ -446,17 +464,20 @@ def test_real_logrotate_beside_a_live_writer(tmp_path: Path, mode: str, source: 
     config.write_text(f"{log} {{\n{mode}\nrotate 99\ncompress\ndelaycompress\n}}\n")
     config.chmod(0o644)
     (tmp_path / "job.py").write_text(SCRIPT)
-    numbers, stop = itertools.count(), threading.Event()
+    numbers, stop, wrote = itertools.count(), threading.Event(), threading.Event()
 
     def write(time_s: int, count: int = 1) -> None:
         # A line of 128 bytes never spans two pages, so no copy sees only a part of it.
-        with log.open("ab", buffering=0) as file:
+        with open(os.open(log, os.O_WRONLY | os.O_APPEND), "ab", buffering=0) as file:
             for number in itertools.islice(numbers, count):
                 file.write(f"{time_s} {number} ".ljust(127, "x").encode() + b"\n")
 
     def keep_writing() -> None:
         while not stop.wait(0.002):
-            write(10, 10)
+            # The file is missing for a moment. If the writer created it, logrotate would complain.
+            with contextlib.suppress(FileNotFoundError):
+                write(10, 10)
+                wrote.set()
 
     command = [sys.executable, tmp_path / "job.py", tmp_path / source]
     pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
@@ -466,12 +487,16 @@ def test_real_logrotate_beside_a_live_writer(tmp_path: Path, mode: str, source: 
         watchdog.start()
         try:
             assert "waiting for" in job.stderr.readline()
+            log.touch()
             write(0)
             write(10)
             assert job.stdout.readline() == "0 1\n"
             writer.start()
             for _ in range(6):
-                time.sleep(0.1)
+                # The writer must have let go of the rotated file before that is compressed.
+                for _ in range(20):
+                    wrote.clear()
+                    assert wrote.wait(PATIENCE_S)
                 subprocess.run([logrotate, "-f", "-s", tmp_path / "state", config], check=True)
             stop.set()
             writer.join()

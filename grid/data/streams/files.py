@@ -39,6 +39,10 @@ from grid.data.streams.generations import Generation, Holders, Sighting
 from grid.data.streams.log_files import File, MovedError
 
 POLL_S: Final = 0.1
+SPOILED_POLLS_MAX: Final = 3000
+"""The number of polls in a row that may fail because files moved, which takes at least five
+minutes. A rotation spoils only a few.
+"""
 ROTATION_S: Final = 60
 """The time after which a copy should have been followed by a truncation, and a compressed file
 should be complete. It only decides when to warn.
@@ -90,18 +94,23 @@ class _State(msgspec.Struct, array_like=True):
 def read(source: str, follow: bool, position: Position | None) -> Batch:
     """Return the next lines of `source`. If `follow` is true, wait up to `WAIT_S` for some.
 
-    Raises OSError if the source is missing and is not followed, or if a file was removed before all
-    its lines were read. Raises ValueError for an overlong line or a file that can't be
-    decompressed, and GridError if the sandbox hides the source.
+    Raises OSError if the source is missing and is not followed, if a file was removed before all
+    its lines were read, or if the files never stay in place. Raises ValueError for an overlong line
+    or a file that can't be decompressed, and GridError if the sandbox hides the source.
     """
-    deadline_s = time.monotonic() + WAIT_S
-    while True:
+    deadline_s, spoiled = time.monotonic() + WAIT_S, 0
+    while spoiled < SPOILED_POLLS_MAX:
+        spoiled += 1
         with contextlib.suppress(MovedError):
             batch = poll(source, follow, position)
-            position = batch.position
+            position, spoiled = batch.position, 0
             if batch.records or batch.behind or not follow or time.monotonic() > deadline_s:
                 return batch
         time.sleep(POLL_S)
+    raise OSError(
+        f"files of {source} were removed, renamed or overwritten during each of {spoiled} attempts "
+        "to read it: name only the files to which lines are appended, with a pattern such as *.log"
+    )
 
 
 def poll(source: str, follow: bool, position: Position | None) -> Batch:
