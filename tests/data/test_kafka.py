@@ -23,7 +23,7 @@ from grid.data.streams.windowing import Rules, Window
 from tests import PATIENCE_S
 from tests.data import kafka_broker as codes
 from tests.data.kafka_broker import Broker, Partition
-from tests.program import ROOT
+from tests.program import ROOT, until
 from tests.upgrade.releases import SECOND, in_history
 
 pytest.importorskip("confluent_kafka")
@@ -143,9 +143,9 @@ def test_missing_or_forbidden_topic_is_explained(broker, request_kind, code, adv
 
 def test_account_needs_no_right_to_a_group(broker):
     broker.errors[codes.COORDINATOR] += [codes.GROUP_DENIED] * 1000
-    position = None
-    while len(broker.errors[codes.COORDINATOR]) == 1000:
-        position = kafka.read(broker.url, False, position).position
+    position = kafka.read(broker.url, False, None).position
+    denials = broker.errors[codes.COORDINATOR]
+    until(lambda: kafka.read(broker.url, False, position) and len(denials) < 1000, "a denial")
     broker.partitions[0].write(b"a")
     assert kafka.read(broker.url, True, position).records == {0: [b"a"]}
 
@@ -155,6 +155,7 @@ def test_failed_login_is_explained_without_the_password(broker, monkeypatch):
     with pytest.raises(OSError, match=r"not set in the task.*--env KAFKA_PASSWORD"):
         kafka.read(url, False, None)
     monkeypatch.setenv("KAFKA_PASSWORD", "hunter2")
+    monkeypatch.setattr(kafka, "REFUSALS_MAX", 2)
     for position in None, {0: 0, 1: 0}:
         with pytest.raises(OSError, match=r"Invalid password.*The login failed") as raised:
             kafka.read(url, False, position)

@@ -13,7 +13,7 @@ import pytest
 from grid.data.sql.sources import libpq, places
 from tests.data.sources.conftest import PASSWORD, Server
 from tests.e2e.grids import Grid, runs
-from tests.examples.harness import INSTALL_S
+from tests.examples.harness import INSTALL_S, share_environments
 
 SCRIPT = """
 import grid
@@ -77,6 +77,7 @@ def test_variables_reach_commands_jobs_and_sessions(postgres: Server, tmp_path: 
     query, wanted = "SELECT * FROM 'postgresql:////who'", "[{'s': 'Asia/Tokyo'}]\n"
     with Grid(tmp_path) as grid:
         peer = grid.home().start("--allow-network")
+        share_environments(peer)
         runs(peer("sql", query, within_s=INSTALL_S, **variables), "s\nAsia/Tokyo\n")
         runs(peer("secret", "who", stdin=PASSWORD + "\n"), "")
         script = peer.script(SCRIPT)
