@@ -45,7 +45,7 @@ _REWORDINGS = (
     (errors.SEVERAL_ROWS, errors.SEVERAL_ROWS),
     (
         r"Function '(?P<word>\w+)' (?:requires|expects) .*? but received String",
-        r"\g<word> can't take text. Convert the text with try_cast(x AS DOUBLE)",
+        r"\g<word> can't take text. Convert the text to a number first",
     ),
     (
         r"Function '(?P<word>\w+)' expects (\d+) arguments? but received (\d+)",

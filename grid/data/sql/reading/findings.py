@@ -206,9 +206,9 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         return f"{has}. Correct such cells, or give their format, as in {formatted}"
     if re.search(r"[%$€£¥]", culprit.text) and notations.resembles_value(culprit.text):
         has_comma = re.search(r",(\d\d?|\d{4,})(?!\d)", culprit.text)
-        digits = (
-            f"regexp_replace({_as_name(column)}, '[^-0-9{',' if has_comma else '.'}]', '', 'g')"
-        )
+        # Brackets mark a negative amount. They are kept, so that the cast fails on them.
+        kept = f"-0-9(){',' if has_comma else '.'}"
+        digits = f"regexp_replace({_as_name(column)}, '[^{kept}]', '', 'g')"
         digits = f"replace({digits}, ',', '.')" if has_comma else digits
         return f"{has}. To drop such symbols, write {digits}::DOUBLE"
     kind = "TIMESTAMP" if times.resembles(example.text) else "DOUBLE"
