@@ -164,7 +164,7 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
     if b'"' not in block:
         return
     line_end = b"\n" if b"\n" in block else b"\r"
-    if block.count(line_end) + (not block.endswith(line_end)) <= rows:
+    if csv_text.positions(block, line_end).true_count + (not block.endswith(line_end)) <= rows:
         return
     # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
     value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(gaps, 1000)}}}"

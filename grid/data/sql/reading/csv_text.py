@@ -234,13 +234,9 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     closing one is a delimiter, a line end, or the other half of a doubled quote. This test is
     several times faster than a regular expression, but it rejects the harmless quote in `12" pipe`.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     if not block.endswith((b"\n", b"\r")):
         return False
-    codes = pa.Array.from_buffers(pa.uint8(), len(block), [None, pa.py_buffer(block)])
-    is_quote = pc.equal(codes, pa.scalar(ord(syntax.quote), pa.uint8()))
+    codes, is_quote = _codes(block), positions(block, syntax.quote.encode())
 
     def neighbours(shifted: Any, mask: Any) -> bytes:
         found = shifted.filter(mask)
@@ -250,6 +246,23 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
     after = neighbours(codes[1:], is_quote[:-1])
     allowed = f"{syntax.delim}{syntax.quote}\r\n".encode()
     return len(after) % 2 == 0 and not (before[::2] + after[1::2]).translate(None, allowed)
+
+
+def _codes(block: bytes) -> Any:
+    import pyarrow as pa
+
+    return pa.Array.from_buffers(pa.uint8(), len(block), [None, pa.py_buffer(block)])
+
+
+def positions(block: bytes, byte: bytes) -> Any:
+    """Return an Arrow array that is true where `block` has `byte`.
+
+    Counting its true values is several times faster than `bytes.count`.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    return pc.equal(_codes(block), pa.scalar(byte[0], pa.uint8()))
 
 
 def matches(block: bytes, pattern: bytes) -> bool:
