@@ -131,3 +131,8 @@ SELECT count(*) FROM a GROUP BY ROLLUP ((id + v) % 3)
 SELECT a.id FROM a LEFT JOIN b USING (k) WHERE a.day - b.day = 5
 SELECT id, ceil(CAST(v + 1.5 AS DECIMAL(3, 1)) * 10), round(CAST(v / 4.0 AS DECIMAL(9, 4)), 1) > CAST(k AS DECIMAL(9, 4)) FROM b
 SELECT id, ifnull(day, DATE '2020-01-01') - day FROM b
+SELECT v, count(*) FROM a WHERE v = 1 GROUP BY ROLLUP (v) ORDER BY v NULLS FIRST, 2
+SELECT c, count(*) OVER (PARTITION BY c) FROM (SELECT 'x' c FROM a) GROUP BY CUBE (c) ORDER BY c DESC NULLS FIRST
+SELECT id FROM a ORDER BY abs(try_cast(s AS INT)), -CAST(v AS DECIMAL(5, 2)) * k, id
+SELECT id AS x FROM a WHERE 1 = 0 UNION (SELECT v FROM b ORDER BY id LIMIT 5)
+SELECT -CASE WHEN v > 2 THEN row_number() OVER (ORDER BY id) ELSE 0.5 END FROM b

@@ -149,6 +149,10 @@ def test_integers_that_are_held_in_decimals_divide_as_integers() -> None:
         ("SELECT count(DISTINCT f) FROM t", [5]),
         ("SELECT count(*) FROM (SELECT f FROM t UNION SELECT -f FROM t)", [8]),
         ("SELECT count(*) OVER (PARTITION BY f) FROM t ORDER BY id", [1, 2, 1, 2, 2, 2, 1]),
+        (
+            "SELECT nanvl(sum(f) OVER (ORDER BY id ROWS 1 PRECEDING), -1) FROM t ORDER BY id",
+            [1, -1, -1, -1, -1, 0, math.inf],
+        ),
         ("SELECT min(f) FROM t GROUP BY id / 2 ORDER BY 1", [0, 1, 2, math.inf]),
         ("SELECT isnan(max(f)) FROM t WHERE id IN (1, 2) GROUP BY id / 9", [True]),
     ],

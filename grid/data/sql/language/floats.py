@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 
 from sqlglot import exp
 
-from grid.data.sql.language.dialect import build, operand
+from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import is_a
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
@@ -86,6 +86,7 @@ def _case(node: exp.Expr, context: Context) -> None:
 def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
     if isinstance(whole, exp.Window):
         normalize(whole.args.get("partition_by") or (), context)
+        return _moving_sum(whole)
     node = whole.this if isinstance(whole, exp.Filter) else whole
     if not isinstance(node, exp.Anonymous):
         return None
@@ -94,6 +95,37 @@ def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
     if node.name.lower() in _COMPARING_FUNCTIONS:
         normalize(node.expressions, context)
     return None
+
+
+def _moving_sum(window: exp.Window) -> exp.Expr | None:
+    """Return the replacement for a sum or an average of floats over a frame whose start moves.
+
+    DataFusion subtracts the values that leave the frame, so one NaN or infinity would spoil all
+    later rows. Those values are therefore left out, and their least and greatest are added.
+    """
+    node = window.this.this if isinstance(window.this, exp.Filter) else window.this
+    spec = window.args.get("spec")
+    # The frame of a named window is defined elsewhere, and may move.
+    may_move = str(spec.args["start"]).upper() != "UNBOUNDED" if spec else window.args.get("alias")
+    if (
+        not may_move
+        or not isinstance(node, exp.Anonymous)
+        or node.name.lower() not in ("sum", "avg")
+    ):
+        return None
+    if len(node.expressions) != 1 or not _is_float(value := node.expressions[0]):
+        return None
+
+    def over(name: str, template: str) -> exp.Expr:
+        argument = build(template, value.copy(), _constant("inf", value))
+        copy = window.copy()
+        inner = copy.this.this if isinstance(copy.this, exp.Filter) else copy.this
+        inner.replace(call(name, argument))
+        return copy
+
+    finite = over(node.name, "CASE WHEN abs($1) >= $2 THEN 0 ELSE $1 END")
+    bounds = (over(name, "CASE WHEN abs($1) >= $2 THEN $1 END") for name in ("min", "max"))
+    return build("$1 + coalesce($2 + $3, 0)", finite, *bounds)
 
 
 def extreme(whole: exp.Expr) -> exp.Expr | None:

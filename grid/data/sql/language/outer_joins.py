@@ -10,6 +10,8 @@ If such a column is a key of a sort, a window or a group, its table gets a copy 
 
 The copy has the same values, but DataFusion can't deduce anything about it. All clauses after WHERE
 use the copy. ON and WHERE keep the original, so their conditions still reach the scan.
+
+ROLLUP, CUBE and GROUPING SETS pad their keys with nulls too, and get a similar treatment.
 """
 
 from __future__ import annotations
@@ -21,7 +23,13 @@ from sqlglot import exp
 from grid.data.sql.language.dialect import build, identifier
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
-from grid.data.sql.language.tree import after_where, in_aggregate, own_nodes
+from grid.data.sql.language.tree import (
+    after_where,
+    in_aggregate,
+    is_aggregate,
+    outer_columns,
+    own_nodes,
+)
 
 
 @rule(exp.Select)
@@ -38,6 +46,23 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
             _copy(field)
         else:
             waiting += [*field.inputs, *(_fields(field.item) if field.item else ())]
+
+
+@rule(exp.Select)
+def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
+    """Make the items and the sort keys depend on the size of their group, which is no constant."""
+    group = node.args.get("group")
+    if not group or not group.find(exp.Rollup, exp.Cube, exp.GroupingSets):
+        return
+    values = [item.this for item in node.expressions if isinstance(item, exp.Alias)]
+    for each in (each for part in after_where(node) for each in own_nodes(part)):
+        if isinstance(each, exp.Ordered) and outer_columns(each) and not in_aggregate(each):
+            values.append(each.this)
+        elif isinstance(each, exp.Window):
+            values += each.args.get("partition_by") or ()
+    for value in values:
+        if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(value)):
+            value.replace(build("CASE WHEN count(*) >= 0 THEN $1 END", value.copy()))
 
 
 def _fields(value: exp.Expr) -> Iterator[Field]:

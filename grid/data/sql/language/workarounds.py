@@ -14,7 +14,11 @@ from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
+    is_constant,
+    is_correlated,
+    is_volatile,
     own_nodes,
+    selects,
     with_items,
 )
 
@@ -144,17 +148,66 @@ def _days_between(node: exp.Expr, context: Context) -> exp.Expr | None:
     return None
 
 
-@rule(exp.Window)
-def _keys_with_inequalities(node: exp.Expr, context: Context) -> None:
+@rule(exp.Window, exp.Order)
+def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
     """Allow a key such as `abs(k) < 3`, by which DataFusion fails to see that it has sorted.
 
-    It computes an expression that is used twice beforehand, and then sorts by a plain column.
+    It goes wrong when it estimates the ranges of the operands. It computes an expression that is
+    used twice beforehand, and then sorts by a plain column.
     """
-    order = node.args.get("order")
-    keys = [each.this for each in order.expressions] if order else []
-    for key in [*keys, *(node.args.get("partition_by") or ())]:
-        if key.find(exp.LT, exp.LTE, exp.GT, exp.GTE, exp.Between):
+    if isinstance(node, exp.Window):
+        keys = node.args.get("partition_by") or []
+    else:
+        keys = [each.this for each in node.expressions] if node.arg_key == "order" else []
+    for key in list(keys):
+        has_ranges = any(
+            isinstance(each, exp.LT | exp.LTE | exp.GT | exp.GTE | exp.Between | exp.Neg)
+            or (isinstance(each, exp.Anonymous) and each.name.lower() == "abs")
+            for each in own_nodes(key)
+        )
+        if has_ranges and not is_constant(key) and not is_volatile(key):
             key.replace(build("greatest($1, $1)", key.copy()))
+
+
+@rule(exp.Case)
+def _type_of_case(node: exp.Expr, context: Context) -> None:
+    _widen(node.args["ifs"][0].args["true"], node)
+
+
+@rule(exp.Union)
+def _columns_of_union(node: exp.Expr, context: Context) -> None:
+    """Give the left side the types of the result, and the right side its names.
+
+    If the left side is known to be empty, DataFusion may keep the names of the right side.
+    """
+    if node.args.get("by_name") or not (fields := node.meta.get("fields")):
+        return
+    for select in selects(node.this):
+        for item, field in zip(select.expressions, fields, strict=False):
+            _widen(item.unalias(), field.reference())
+    right = node.expression.unnest()
+    is_projection = isinstance(right, exp.Select) and not any(
+        map(right.args.get, ("distinct", "order", "limit", "offset"))
+    )
+    if not is_projection and not is_correlated(right):
+        names = [identifier(each.name) for each in fields]
+        rows = exp.Subquery(
+            this=right, alias=exp.TableAlias(this=identifier("_right"), columns=names)
+        )
+        items = [exp.column(name).as_(name) for name in names]
+        node.set("expression", exp.Select(expressions=items, from_=exp.From(this=rows)))
+
+
+def _widen(first: exp.Expr, whole: exp.Expr) -> None:
+    """Cast the `first` branch of a CASE or a UNION to the numeric type of the `whole`.
+
+    DataFusion plans what follows with the type of that branch, and corrects the type too late.
+    """
+    if is_a(first, "integer") and is_a(whole, "float32", "float64", "decimal128"):
+        kind = type_of(whole)
+        names = {"float": "REAL", "double": "DOUBLE"}
+        name = names.get(str(kind)) or f"DECIMAL({kind.precision}, {kind.scale})"
+        first.replace(cast(first.copy(), name))
 
 
 @rule(exp.Rollup, exp.Cube, exp.GroupingSets)
