@@ -158,7 +158,8 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
     if isinstance(node, exp.Window):
         keys = node.args.get("partition_by") or []
     else:
-        keys = [each.this for each in node.expressions] if node.arg_key == "order" else []
+        terms = node.expressions if node.arg_key == "order" else []
+        keys = [each.this for each in terms if isinstance(each, exp.Ordered)]
     for key in list(keys):
         has_ranges = any(
             isinstance(each, exp.LT | exp.LTE | exp.GT | exp.GTE | exp.Between | exp.Neg)

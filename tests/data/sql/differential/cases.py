@@ -6,6 +6,7 @@ import contextlib
 import io
 import os
 import re
+import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -19,6 +20,7 @@ import pyarrow.parquet as pq
 
 import grid
 from grid.data.sql import PARTITIONS_VARIABLE, planner, query
+from grid.data.sql.language import translate
 from tests.data.sql.differential import tables
 from tests.data.sql.differential.queries import Generator
 
@@ -32,6 +34,7 @@ PLANS = (
 ROWS_SHOWN = 6
 EQUAL, REFUSED, DUCKDB_REFUSED = "equal", "refused by us", "refused by DuckDB"
 DIFFERENT, FAILED = "different", "internal error"
+_TRANSLATE = translate.translate
 _INTERNAL = re.compile(r"(?i)internal error|assertion failed|panic|bug in DataFusion")
 
 
@@ -118,6 +121,7 @@ def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...
         mock.patch.object(query, "_suits_threads", return_value=not is_staged),
         mock.patch.object(grid, "slots", return_value=1 if plan == "one thread" else 2),
         mock.patch.object(planner, "BROADCAST_BYTES_MAX", broadcast),
+        mock.patch.object(translate, "translate", _strict_translate),
         contextlib.redirect_stderr(io.StringIO()),
     ):
         used = {name: path for name, path in paths.items() if re.search(rf"(?i)\b{name}\b", text)}
@@ -125,6 +129,16 @@ def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...
             # `grid.sql` plans like this after a task has run out of memory.
             return list(query._run(text, query._tables(text, used), frugal=True))
         return list(grid.sql(text, **used))
+
+
+def _strict_translate(*arguments: Any) -> str:
+    """Mark a bug in the translator as such. It would otherwise look like a refusal."""
+    try:
+        return _TRANSLATE(*arguments)
+    except grid.SqlError:
+        raise
+    except Exception as error:
+        raise grid.SqlError(f"internal error: {traceback.format_exc()}") from error
 
 
 def _comparable(value: Any) -> Any:
