@@ -34,13 +34,21 @@ class Registered(NamedTuple):
 
 
 def register(
-    session: Any, tables: Mapping[str, Table], paths: Sequence[str], folder: Path, query: str = ""
+    session: Any,
+    tables: Mapping[str, Table],
+    paths: Sequence[str],
+    folder: Path,
+    query: str = "",
+    uses_views: bool = False,
 ) -> Registered:
     """Register `tables` in the session, and return what their files' footers reveal.
 
     `paths` has the local path of each file, in the order of the tables and their files. DataFusion
     would treat special characters in a path as patterns or escapes, so it is given symbolic links
     in `folder` instead. Each link is named after the file's index in `paths`.
+
+    With `uses_views`, text is scanned as Arrow's string views, which filters read faster. The query
+    still sees ordinary strings.
 
     Raises SqlError if a file is not valid Parquet, a view is invalid, or `query` uses a column
     whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
@@ -90,7 +98,7 @@ def register(
         # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
         is_plain = list(schemas) == [found.schema] and not absent and not keys
         is_plain = is_plain and all(each.converted_type != "ENUM" for each in forms[0][0])
-        frame = _scan(session, root, table, found.schema, keys, absent, is_plain)
+        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, uses_views)
         session.register_view(text.quoted(name), frame)
     # If statistics show one value for a column, DataFusion repeats that value instead of reading
     # the column. That would lose NaNs, which statistics ignore.
@@ -165,6 +173,7 @@ def _scan(
     keys: Mapping[str, Collection[str]],
     absent: Mapping[str, str],
     is_plain: bool,
+    uses_views: bool,
 ) -> Any:
     """Return a `DataFrame` of the Parquet files below `root`, with its partition columns typed.
 
@@ -175,22 +184,28 @@ def _scan(
     import pyarrow as pa
     from datafusion import column, functions, literal
 
+    texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}
     scanned = pa.schema(
-        pa.field(absent[each.name], each.type) if each.name in absent else each
+        pa.field(absent[each.name], each.type)
+        if each.name in absent
+        else each.with_type(pa.string_view())
+        if each.name in texts
+        else each
         for each in schema
         if each.name not in keys
     )
     frame = session.read_parquet(
         f"{root}/",
         table_partition_cols=[(key, pa.string()) for each in keys.values() for key in each],
-        schema=None if is_plain else scanned,
+        schema=None if is_plain and not texts else scanned,
     )
-    if not keys and not absent:
+    if not keys and not absent and not texts:
         return frame
 
     def value(name: str) -> Any:
         if name not in keys:
-            return column(text.quoted(absent.get(name, name)))
+            stored = column(text.quoted(absent.get(name, name)))
+            return stored.cast(pa.string()) if name in texts else stored
         first, *rest = (column(text.quoted(key)) for key in keys[name])
         whole = functions.concat(first, *rest) if rest else first
         kinds = [each.type for each in schema if each.name == name]

@@ -175,16 +175,17 @@ class Grid(DuckDB):
 
 
 DIALECT = Grid()
+WRITER_OPTIONS: dict[str, Any] = {
+    "dialect": DIALECT,
+    "normalize_functions": "lower",
+    "comments": False,
+    "unsupported_level": ErrorLevel.IMMEDIATE,
+}
 
 
-def write(node: exp.Expr, writer: type[Writer] = Writer) -> str:
+def write(node: exp.Expr) -> str:
     """Return `node` as DataFusion's SQL. Raises UnsupportedError if a part can't be written."""
-    return writer(
-        dialect=DIALECT,
-        normalize_functions="lower",
-        comments=False,
-        unsupported_level=ErrorLevel.IMMEDIATE,
-    ).sql(node)
+    return Writer(**WRITER_OPTIONS).sql(node)
 
 
 def call(name: str, *arguments: exp.Expr) -> exp.Anonymous:

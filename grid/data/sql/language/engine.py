@@ -17,7 +17,7 @@ from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
 from grid.data.sql.language import PARSER_SETTINGS, udfs
-from grid.data.sql.language.dialect import Writer, build, write
+from grid.data.sql.language.dialect import WRITER_OPTIONS, Writer, build, write
 from grid.data.sql.language.scopes import Field
 
 ANSWERS_KEPT_MAX = 4096
@@ -74,25 +74,30 @@ def _type_of_field(field: Field) -> Any:
     return field.type
 
 
+class _Prober(Writer):
+    """Writes a column of the probe table in place of each part whose type is known."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.kinds: list[Any] = []
+        """The types of the columns that have been written."""
+
+    def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
+        if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
+            # Some functions inspect the value of a constant argument.
+            if not expression.meta["field"].name and not expression.find(exp.Column):
+                return write(expression)
+            self.kinds.append(_type_of_field(expression.meta["field"]))
+            return f"c{len(self.kinds) - 1}"
+        if not key and isinstance(expression, exp.Window):
+            return f"{self.sql(expression, 'this')} OVER ()"
+        return super().sql(expression, key, comment)
+
+
 def _probed(root: exp.Expr) -> Any:
-    kinds: list[Any] = []
-
-    class Prober(Writer):
-        """Writes a column of the probe table in place of each part whose type is known."""
-
-        def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
-            if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
-                # Some functions inspect the value of a constant argument.
-                if not expression.meta["field"].name and not expression.find(exp.Column):
-                    return write(expression)
-                kinds.append(_type_of_field(expression.meta["field"]))
-                return f"c{len(kinds) - 1}"
-            if not key and isinstance(expression, exp.Window):
-                return f"{self.sql(expression, 'this')} OVER ()"
-            return super().sql(expression, key, comment)
-
+    prober = _Prober(**WRITER_OPTIONS)
     try:
-        text = f"SELECT {write(root, Prober)} FROM probe"
+        text, kinds = f"SELECT {prober.sql(root)} FROM probe", prober.kinds
     except SqlglotError:
         return None
     if None in kinds:
