@@ -69,7 +69,8 @@ def _readers(sources: dict[Path, str]) -> list[str]:
                 # A script may use web URLs for other purposes than tables.
                 if urls.kind_of(place) == "web" and not (is_query or _TABLE_URL.search(place)):
                     continue
-                if urls.kind_of(place) or re.match(r"postgres(ql)?://.*/.+/.", place):
+                is_table = urls.kind_of(place) == "s3" or (is_query and urls.kind_of(place))
+                if is_table or re.match(r"postgres(ql)?://.*/.+/.", place):
                     try:
                         places.refuse_password(place)
                     except SqlError as error:

@@ -118,6 +118,10 @@ _REWORDINGS = (
         "this aggregate needs a window that starts at UNBOUNDED PRECEDING. "
         "For other windows, apply a list function to array_agg(x) OVER (…)",
     ),
+    (
+        r"^Plan: \[.* does not satisfy",
+        "DataFusion can't plan a sort or a window of this query. Compute its keys in a subquery",
+    ),
     (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
 )
 """Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""

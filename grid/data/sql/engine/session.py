@@ -25,6 +25,8 @@ SETTINGS = {
     "execution.parquet.schema_force_view_types": False,
     # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
+    # This shortcut for GROUP BY with ORDER BY and LIMIT makes a group of each NaN.
+    "optimizer.enable_topk_aggregation": False,
     "optimizer.enable_round_robin_repartition": False,
     # DataFusion's two kinds of plan disagree on whether `x IS NOT TRUE` can be null. That is
     # harmless, but this check would refuse to group by it.

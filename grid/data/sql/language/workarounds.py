@@ -16,6 +16,7 @@ from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
     is_constant,
     is_correlated,
+    is_total,
     is_volatile,
     own_nodes,
     selects,
@@ -54,6 +55,23 @@ def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
                     build("CASE WHEN $1 IS NOT NULL THEN $2 END", inner.this.copy(), term.copy())
                 )
             seen.add(subject)
+
+
+@rule(exp.Select)
+def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Keep an outer filter from passing an aggregate without GROUP BY, by adding LIMIT 1.
+
+    DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
+    before they are aggregated. The result then has a row with a count of 0, instead of no row.
+    """
+    holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
+    is_list = node.parent is not None and node.parent.arg_key == "query"
+    is_table = is_list or (holder is not None and not isinstance(holder, exp.Select))
+    if not is_table or not is_total(node) or is_correlated(node) or node.args.get("limit"):
+        return None
+    is_operand = isinstance(node.parent, exp.SetOperation)
+    node.set("limit", exp.Limit(expression=exp.Literal.number(1)))
+    return exp.Subquery(this=node) if is_operand else None
 
 
 @rule(exp.Select)

@@ -208,9 +208,10 @@ def test_script_gets_the_packages_for_its_urls_and_may_not_contain_a_signed_one(
     assert needs("s3://lake/sales") == {"obstore", "deltalake", "pyiceberg"}
     assert needs("FROM 'https://127.0.0.1/sales?version=1'") == {"deltalake", "pyiceberg"}
     assert needs("https://127.0.0.1/docs", "https://127.0.0.1/api?token=1") == set()
-    for text in ("FROM 'https://127.0.0.1/export?sig=1'", "https://127.0.0.1/a.csv?sig=1"):
-        with pytest.raises(PackError, match="grid secret"):
-            needs(text)
+    # The script may download this file by itself.
+    assert needs("https://127.0.0.1/a.csv?sig=1") == set()
+    with pytest.raises(PackError, match="grid secret"):
+        needs("FROM 'https://127.0.0.1/export?sig=1'")
 
 
 @pytest.mark.long
