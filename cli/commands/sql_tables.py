@@ -31,8 +31,9 @@ from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
+from grid.platform.files import names_descriptor
 
-STDIN = ("-", "/dev/stdin", "/dev/fd/0")
+STDIN = ("-", "/dev/stdin")
 """The paths that name the command's standard input."""
 
 
@@ -200,7 +201,7 @@ def _used(query: str, given: list[str]) -> dict[str, list[str]]:
 def _is_piped(path: str) -> bool:
     """Return whether `path` is a pipe, or a file descriptor that only this process has."""
     try:
-        return path in STDIN or stat.S_ISFIFO(os.stat(path).st_mode) or path.startswith("/dev/fd/")
+        return path in STDIN or stat.S_ISFIFO(os.stat(path).st_mode) or names_descriptor(path)
     except (OSError, ValueError):
         return False
 

@@ -137,3 +137,8 @@ def open_files(prefix: str) -> Iterator[tuple[str, int, int]]:
         with suppress(OSError):
             if (path := path_of(fd)).startswith(prefix):
                 yield path, os.fstat(fd).st_ino, fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+
+
+def names_descriptor(path: str) -> bool:
+    """Return whether `path` names a file descriptor, and so means nothing to another process."""
+    return os.path.dirname(path) in ("/dev/fd", _DESCRIPTORS)

@@ -124,11 +124,19 @@ def test_narrow_integers_are_widened(kind: str) -> None:
         ("int64", BIGINT_MAX, "sum(x - 1)"),
         ("uint64", (1 << 64) - 1, "x + x"),
         ("uint64", 1, "x - (x + x)"),
+        ("int64", 1, "x << 63"),
+        ("int64", 64, "1 << x"),
+        ("int64", BIGINT_MAX, "sum(CAST(x AS DECIMAL(38)) * x)"),
     ],
 )
 def test_overflow_is_an_error(kind: str, value: int, item: str) -> None:
     with pytest.raises(grid.SqlError, match=r"(?i)overflow"):
         rows(f"SELECT {item} FROM t", t=pa.table({"x": pa.array([value] * 2, kind)}))
+
+
+def test_bit_operators_keep_their_values_and_their_precedence() -> None:
+    query = "SELECT x << 2, -x << 61, x << 8 | 1, 1 | x << 1, (x << 2) & 4 FROM t"
+    assert rows(query, t={"x": [3]}) == [(12, -3 << 61, 769, 7, 4)]
 
 
 def test_integers_that_are_held_in_decimals_divide_as_integers() -> None:

@@ -13,7 +13,7 @@ from sqlglot import exp
 
 from grid.data.sql.language import floats
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a
+from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, aggregate
 from grid.data.sql.language.tree import MODIFIERS, with_filter
 
@@ -42,6 +42,10 @@ def _sum(call: Call) -> exp.Expr | None:
     (value,) = call.arguments
     if is_a(value, "boolean", "null"):
         value.replace(cast(value.copy(), "BIGINT"))
+    # A sum of decimals wraps around at 128 bits, which only the widest whole numbers can reach.
+    if is_a(value, "decimal128") and (type_of(value).precision, type_of(value).scale) == (38, 0):
+        value.replace(cast(value.copy(), "DECIMAL(60, 0)"))
+        return cast(call.whole, "DECIMAL(38, 0)")
     if not is_a(value, "integer"):
         return None
     if call.is_distinct and call.whole.args.get("spec"):
