@@ -122,6 +122,10 @@ _REWORDINGS = (
         r"^Plan: \[.* does not satisfy",
         "DataFusion can't plan a sort or a window of this query. Compute its keys in a subquery",
     ),
+    (
+        r"(\S+) is too (?:large|small) to store in a \w+ of precision (\d+)",
+        r"overflow: \1 has more than the \2 digits of its DECIMAL. Cast it to a wider type",
+    ),
     (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
 )
 """Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""
@@ -223,7 +227,7 @@ def is_in_data(error: BaseException) -> bool:
     return bool(
         re.search(
             r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error"
-            r"|regex parse error|Error parsing|Unsupported date_trunc|value: SqlError\(",
+            r"|too \w+ to store|regex parse error|Error parsing|Unsupported date_trunc|value: SqlError\(",
             str(error),
         )
     )
