@@ -227,7 +227,8 @@ def is_in_data(error: BaseException) -> bool:
     return bool(
         re.search(
             r"Divide ?[bB]y ?[zZ]ero|Cast ?[eE]rror|Parser? ?[eE]rror|[oO]verflow|Parquet error"
-            r"|too \w+ to store|regex parse error|Error parsing|Unsupported date_trunc|value: SqlError\(",
+            r"|too \w+ to store|regex parse error|Error parsing|Unsupported date_trunc"
+            r"|value: SqlError\(",
             str(error),
         )
     )
