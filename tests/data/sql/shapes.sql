@@ -139,3 +139,5 @@ SELECT -CASE WHEN v > 2 THEN row_number() OVER (ORDER BY id) ELSE 0.5 END FROM b
 SELECT * FROM (SELECT 'a' t, count(*) n FROM a UNION ALL SELECT 'b', count(*) FROM b) WHERE t = 'b'
 WITH c AS (SELECT count(*) n FROM b) SELECT id FROM a WHERE -1 IN (SELECT 5 FROM c)
 SELECT count(*) FROM (SELECT DISTINCT CASE WHEN v > 1 THEN 'NaN'::DOUBLE ELSE v END x FROM a ORDER BY x LIMIT 9)
+SELECT s, count(*) FROM a GROUP BY ROLLUP (s) HAVING (SELECT min(v) FROM b) > 3 AND count(*) >= 0
+SELECT k, count(*) FROM a GROUP BY ROLLUP (k) HAVING k IN (SELECT k FROM b) OR grouping(k) = 1
