@@ -141,3 +141,6 @@ WITH c AS (SELECT count(*) n FROM b) SELECT id FROM a WHERE -1 IN (SELECT 5 FROM
 SELECT count(*) FROM (SELECT DISTINCT CASE WHEN v > 1 THEN 'NaN'::DOUBLE ELSE v END x FROM a ORDER BY x LIMIT 9)
 SELECT s, count(*) FROM a GROUP BY ROLLUP (s) HAVING (SELECT min(v) FROM b) > 3 AND count(*) >= 0
 SELECT k, count(*) FROM a GROUP BY ROLLUP (k) HAVING k IN (SELECT k FROM b) OR grouping(k) = 1
+SELECT count(*) FROM a JOIN b ON a.k = b.k JOIN b c ON b.s IS NOT DISTINCT FROM c.s
+SELECT count(*) FROM a JOIN b ON a.k IS NOT DISTINCT FROM b.k JOIN b c ON b.id = c.id
+SELECT count(*) FROM a JOIN b ON a.day IS NOT DISTINCT FROM b.day WHERE a.s = b.s

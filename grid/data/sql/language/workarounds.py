@@ -57,6 +57,22 @@ def _lists_of_one_value(node: exp.Expr, context: Context) -> None:
             seen.add(subject)
 
 
+@rule(exp.NullSafeEQ, exp.NullSafeNEQ)
+def _null_safe_keys(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Write IS NOT DISTINCT FROM between two columns as two ordinary equalities.
+
+    DataFusion has one flag for each join that says whether nulls are equal. When it merges joins
+    and filters, it applies the flag of one key to all others.
+    """
+    sides = node.this, node.expression
+    has_zero = all(is_a(each, "number", "text", "boolean", "date", "timestamp") for each in sides)
+    if not has_zero or any(map(is_constant, sides)) or is_volatile(node):
+        return None
+    left, right = (f"coalesce({each}, cast_to_type(0, {each}))" for each in ("$1", "$2"))
+    same = f"($1 IS NULL) = ($2 IS NULL) AND {left} = {right}"
+    return build(same if isinstance(node, exp.NullSafeEQ) else f"NOT ({same})", *sides)
+
+
 @rule(exp.Select)
 def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Keep an outer filter from passing an aggregate without GROUP BY, by adding LIMIT 1.
