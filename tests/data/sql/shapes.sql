@@ -144,3 +144,6 @@ SELECT k, count(*) FROM a GROUP BY ROLLUP (k) HAVING k IN (SELECT k FROM b) OR g
 SELECT count(*) FROM a JOIN b ON a.k = b.k JOIN b c ON b.s IS NOT DISTINCT FROM c.s
 SELECT count(*) FROM a JOIN b ON a.k IS NOT DISTINCT FROM b.k JOIN b c ON b.id = c.id
 SELECT count(*) FROM a JOIN b ON a.day IS NOT DISTINCT FROM b.day WHERE a.s = b.s
+SELECT max(id) FROM a HAVING (SELECT max(s) FROM b) NOT LIKE '%'
+SELECT * FROM (SELECT k, count(*) n FROM a GROUP BY CUBE (k)) WHERE (SELECT min(v) FROM b) > 3
+SELECT * FROM (SELECT k, count(*) n FROM a GROUP BY CUBE (k)) ORDER BY n DESC, k LIMIT 3

@@ -63,9 +63,6 @@ def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
     for value in values:
         if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(value)):
             value.replace(build("CASE WHEN count(*) >= 0 THEN $1 END", value.copy()))
-    # A condition without columns would be applied before grouping, and spare the grand total.
-    if having := node.args.get("having"):
-        having.set("this", build("CASE WHEN count(*) >= 0 THEN $1 END", having.this))
 
 
 def _fields(value: exp.Expr) -> Iterator[Field]:

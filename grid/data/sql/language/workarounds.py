@@ -73,9 +73,23 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> exp.Expr | None:
     return build(same if isinstance(node, exp.NullSafeEQ) else f"NOT ({same})", *sides)
 
 
+@rule(exp.Having)
+def _having_on_total(node: exp.Expr, context: Context) -> None:
+    """Make HAVING depend on the size of the group if it has a subquery and may see a grand total.
+
+    DataFusion applies a condition without columns before it groups, but a total exists even if no
+    rows are left.
+    """
+    assert node.parent is not None
+    group = node.parent.args.get("group")
+    has_total = not group or group.find(exp.Rollup, exp.Cube, exp.GroupingSets)
+    if has_total and node.find(exp.Query):
+        node.set("this", build("CASE WHEN count(*) >= 0 THEN $1 END", node.this))
+
+
 @rule(exp.Select)
 def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
-    """Keep an outer filter from passing an aggregate without GROUP BY, by adding LIMIT 1.
+    """Keep an outer filter from passing an aggregate that has a grand total, by adding a LIMIT.
 
     DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
     before they are aggregated. The result then has a row with a count of 0, instead of no row.
@@ -83,10 +97,19 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
     is_list = node.parent is not None and node.parent.arg_key == "query"
     is_table = is_list or (holder is not None and not isinstance(holder, exp.Select))
-    if not is_table or not is_total(node) or is_correlated(node) or node.args.get("limit"):
+    group = node.args.get("group")
+    is_rolled_up = group and group.find(exp.Rollup, exp.Cube, exp.GroupingSets)
+    # The items of a ROLLUP are no constants (`outer_joins.py`), so only a filter on subqueries can
+    # pass it. Its LIMIT is too large for a staged plan, and makes one task run the query.
+    has_total = is_total(node) or (
+        is_rolled_up
+        and not node.args.get("order")
+        and any(each.find(exp.Query) for each in node.root().find_all(exp.Where))
+    )
+    if not is_table or not has_total or is_correlated(node) or node.args.get("limit"):
         return None
     is_operand = isinstance(node.parent, exp.SetOperation)
-    node.set("limit", exp.Limit(expression=exp.Literal.number(1)))
+    node.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62 if group else 1)))
     return exp.Subquery(this=node) if is_operand else None
 
 
