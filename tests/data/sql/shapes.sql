@@ -147,3 +147,7 @@ SELECT count(*) FROM a JOIN b ON a.day IS NOT DISTINCT FROM b.day WHERE a.s = b.
 SELECT max(id) FROM a HAVING (SELECT max(s) FROM b) NOT LIKE '%'
 SELECT * FROM (SELECT k, count(*) n FROM a GROUP BY CUBE (k)) WHERE (SELECT min(v) FROM b) > 3
 SELECT * FROM (SELECT k, count(*) n FROM a GROUP BY CUBE (k)) ORDER BY n DESC, k LIMIT 3
+SELECT count(a.id) FROM b RIGHT JOIN a ON b.k = a.id WHERE b.id IS NULL
+SELECT count(a.id) FROM a LEFT JOIN b ON b.k = a.id WHERE b.id IS NULL
+SELECT count(*) FROM b RIGHT JOIN a ON b.k = a.id WHERE a.v > 1 AND a.s IS DISTINCT FROM b.s
+SELECT id FROM a WHERE EXISTS (SELECT 1 FROM b JOIN b c ON b.k = c.v WHERE b.id = a.id OR b.s <> c.s AND c.id = a.k)

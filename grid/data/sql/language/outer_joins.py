@@ -16,6 +16,8 @@ ROLLUP, CUBE and GROUPING SETS pad their keys with nulls too, and get a similar 
 
 from __future__ import annotations
 
+import itertools
+from collections import Counter
 from collections.abc import Iterator
 
 from sqlglot import exp
@@ -30,6 +32,36 @@ from grid.data.sql.language.tree import (
     outer_columns,
     own_nodes,
 )
+
+
+def rename_namesakes(tree: exp.Expr) -> None:
+    """Give other names to columns that DataFusion would confuse. Call this before the rules.
+
+    DataFusion finds a column by its name alone when it passes a filter on through an outer join, or
+    out of a correlated subquery. In `a LEFT JOIN b … WHERE b.id IS NULL`, it would skip the parts
+    of `a` in which `a.id` is never null.
+    """
+    renamed: set[Field] = set()
+    for select in tree.find_all(exp.Select):
+        if not select.meta.get("fields"):
+            continue
+        scope = select.meta["scope"]
+        counts = Counter(each.name for each in scope.qualified)
+        for _, group in itertools.groupby(scope.qualified, lambda each: each.table):
+            fields = list(group)
+            unsafe = [
+                each
+                for each in fields
+                if counts[each.name] > 1 and (each.is_padded or scope.is_correlated)
+            ]
+            for each in unsafe:
+                each.name = f"{each.name} ({each.table})"
+            if unsafe and (table := fields[0].relation):
+                table.args["alias"].set("columns", [identifier(each.name) for each in fields])
+            renamed.update(unsafe)
+    for column in tree.find_all(exp.Column) if renamed else ():
+        if column.meta.get("field") in renamed:
+            column.this.set("this", column.meta["field"].name)
 
 
 @rule(exp.Select)

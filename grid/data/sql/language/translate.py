@@ -50,6 +50,7 @@ def translate(
         with parsing.deep_recursion():
             tree = rewritten(statement.tree.copy(), text)
             Resolver(text, tables, Engine(plan)).query(tree, None, ())
+            outer_joins.rename_namesakes(tree)
             return statement.prefix + write(rules.applied(tree, rules.Context(text, huge)))
     except UnsupportedError as error:
         raise SqlError(f"the query uses syntax that is not supported: {error}") from None

@@ -54,7 +54,10 @@ def _sum(call: Call) -> exp.Expr | None:
         return None
     kind = "BIGINT UNSIGNED" if is_a(value, "unsigned_integer") else "BIGINT"
     value.replace(cast(value.copy(), "DECIMAL(28, 0)"))
-    is_huge = isinstance(value, exp.Column) and value.name in (call.context.huge or ())
+    # The column may have been renamed, but its input has the name that it has in the table.
+    field = value.meta.get("field") if isinstance(value, exp.Column) else None
+    names = {each.name for each in (field, *field.inputs)} if field else set()
+    is_huge = not names.isdisjoint(call.context.huge or ())
     return None if is_huge else cast(call.whole, kind)
 
 
