@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import base64
-import datetime
-import ipaddress
 import operator
 import pickle
-import ssl
 import subprocess
 from types import SimpleNamespace
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +17,7 @@ from grid.data.streams.windowing import Rules, Window
 from tests import PATIENCE_S
 from tests.data import kafka_broker as codes
 from tests.data.kafka_broker import Broker, Partition
+from tests.doubles.certificates import self_signed
 from tests.program import ROOT, until
 from tests.upgrade.releases import SECOND, in_history
 
@@ -185,16 +180,7 @@ def test_connection_is_closed_once_it_is_idle(broker):
 
 
 def test_unknown_certificate_is_explained(broker, tmp_path):
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
-    name, day = x509.Name.from_rfc4514_string("CN=broker"), datetime.timedelta(1)
-    host = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
-    certificate = builder.add_extension(host, critical=False).sign(key, hashes.SHA256())
-    pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-    (tmp_path / "cert").write_bytes(certificate.public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
-    broker.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    broker.tls.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+    broker.tls = self_signed(tmp_path)
     url = f"{broker.url}?security.protocol=SSL"
     with pytest.raises(OSError, match=r"certificate verify failed.*Add ssl.ca.location=FILE"):
         kafka.read(url, False, None)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import datetime
 import filecmp
 import http.server
-import ipaddress
 import ssl
 import subprocess
 import threading
@@ -15,9 +13,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from grid.peer.wheels.index import Index, Lacking
 from grid.peer.wheels.shelf import Wanted
@@ -25,6 +20,7 @@ from grid.worker.processes.environment import python_minor
 from grid.worker.processes.tools import uv_program
 from grid.worker.processes.wheels import requirements
 from tests.doubles import packages
+from tests.doubles.certificates import self_signed
 from tests.doubles.packages import USER
 
 PASSWORD = "s3cret"
@@ -141,16 +137,7 @@ async def test_folder_of_wheels_is_an_index_too(
 async def test_companys_certificate_is_trusted_only_if_it_is_configured(
     wheel: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
-    name, day = x509.Name.from_rfc4514_string("CN=index"), datetime.timedelta(1)
-    host = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day)
-    certificate = builder.add_extension(host, critical=False).sign(key, hashes.SHA256())
-    pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-    (tmp_path / "cert").write_bytes(certificate.public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    tls.load_cert_chain(tmp_path / "cert", tmp_path / "key")
+    tls = self_signed(tmp_path)
     with server(lambda request: send_from(wheel.parent, request), tls) as url:
         monkeypatch.setenv("UV_DEFAULT_INDEX", f"{url}/simple")
         with pytest.raises(Lacking, match="unreachable"):
