@@ -80,7 +80,10 @@ class Position(NamedTuple):
 
 
 class _State(msgspec.Struct, array_like=True):
-    """What one poll passes to the next. Checkpoints contain it, so fields can only be appended."""
+    """The state that one poll passes to the next.
+
+    Checkpoints contain this state, so fields can only be appended.
+    """
 
     generations: list[Generation] = []
     partitions: int = 0

@@ -76,7 +76,10 @@ are coarse, so a younger file could be rewritten without a change of either.
 
 
 class Sighting(msgspec.Struct, array_like=True):
-    """What a poll saw of one file. Checkpoints contain it, so fields can only be appended."""
+    """A record of one file as a poll found it.
+
+    Checkpoints contain these records, so fields can only be appended.
+    """
 
     path: str
     inode: int

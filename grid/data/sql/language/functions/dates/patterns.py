@@ -154,8 +154,8 @@ _READERS: Mapping[str, tuple[str, str, str]] = {
     "z": ("offset", "(z|[+-][0-9]{2}(?::?[0-9]{2})?)", "{}"),
     "Z": ("offset", "(utc|gmt)", "'Z'"),
 }
-"""For the last letter of each directive: the field that it reads, a regular expression with one
-group, and SQL that turns the group into the field's text.
+"""Maps the last letter of each directive to three things: the field that the directive reads, a
+regular expression with one group, and the SQL that turns this group into the field's text.
 """
 _ISO = "{year} || '-' || {month} || '-' || {day} || ' ' || {hour} || ':' || {minute} || ':' || "
 _ISO += "{second} || '.' || {fraction} || {offset}"
