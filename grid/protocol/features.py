@@ -83,6 +83,9 @@ TABLES: Final = "tables"
 LIBRARIES: Final = "libraries"
 """The peer's workers apply a script's `dask.config` and joblib's `inner_max_num_threads`."""
 
+TRACE: Final = "trace"
+"""The peer records what it does for a job, and tells what it is doing. See `grid.peer.watching`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -102,6 +105,7 @@ ABILITIES: Final[dict[str, str]] = {
     MODELS: "load models that travel with a job",
     TABLES: "run SQL queries that were submitted with release 0.6 or later",
     LIBRARIES: "pass Dask's settings and joblib's limit on threads on to tasks",
+    TRACE: "show its load, or record what it does for a job",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -1,0 +1,1 @@
+"""The commands that show what a job is doing, and why it is slow."""
