@@ -530,6 +530,10 @@ class Done(FromChild, tag=27, frozen=True):
     elapsed_us: int
     final: bool
     path: str = ""
+    cpu_us: int = 0
+    """The CPU time of the worker and of its ended subprocesses since the last report."""
+    peak_bytes: int = 0
+    """The worker's highest memory use so far, if that has risen since the last report."""
 
 
 class Failed(FromChild, tag=28, frozen=True):
@@ -547,6 +551,23 @@ class Failed(FromChild, tag=28, frozen=True):
     traceback: str
     elapsed_us: int
     final: bool
+    cpu_us: int = 0
+    peak_bytes: int = 0
+
+
+class Slow(FromChild, tag=62, frozen=True):
+    """Describes a single task for the job's trace, before the task is reported.
+
+    A worker sends this when it finds a task still running, and when a slow or failed task ends.
+    """
+
+    bundle: int
+    index: int
+    arguments: str
+    """A short text of the task's arguments, in which the values of `--env` are masked."""
+    elapsed_us: int
+    has_ended: bool
+    cpu_us: int = 0
 
 
 class Print(FromChild, tag=29, frozen=True):

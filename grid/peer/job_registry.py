@@ -151,6 +151,7 @@ class JobRegistry:
         self.archived = Archive(folder, me, pin, unpin)
         self.closed = trio.lowlevel.ParkingLot()
         """Coroutines wait here for `is_open` to become false for some job."""
+        self.on_archived: Callable[[JobId], object] = lambda job: None
         self.why_leaderless: Callable[[JobId], str] = lambda job: ""
         """A function that explains to the user why a hosted job has no leader, or returns ""."""
         self.names: Callable[[Iterable[PeerId]], str] = lambda peers: series(
@@ -283,6 +284,7 @@ class JobRegistry:
                 job, spec, outcome, folder, shown, source.output if source is not None else None
             )
         )
+        self.on_archived(job)
 
     def keep_end(self, job: JobId) -> None:
         """Save the announcement of a job's end.
@@ -482,7 +484,7 @@ def _forget_records(folder: Path) -> None:
     """
     if folders.has_ended(folder):
         return
-    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE, FETCHED):
+    for name in ("spec", "stdout", "stderr", HISTORY, LINEAGE, FETCHED, folders.TRACE):
         (folder / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         folder.rmdir()

@@ -91,6 +91,7 @@ from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.peer.usage.accounts import Accounts
+from grid.peer.watching.traces import Traces
 from grid.peer.wheels.exchange import WheelExchange
 from grid.platform import resources
 from grid.protocol import limits, messages
@@ -304,6 +305,7 @@ class Peer:
                     relinked=self.files.relinked,
                     refusal=self.access.refusal,
                     trusts=self.access.trusts,
+                    wall_s=machine.wall_s,
                 )
                 # A peer that was killed may have left the working folders of its jobs behind.
                 trees.remove(home.workspaces)
@@ -446,6 +448,7 @@ class Peer:
             jobs, access.check_cancel, lambda spec: access.explain(spec) + self.links.explain()
         )
         queries = JobQueries(answers, mesh, membership.grid)
+        traces = Traces(jobs, queries, services, mesh)
         owner_requests = OwnerRequests(jobs, queries, membership, overseer)
         answers.machines = functools.partial(self.inventory.machines, runs=may_run)
         answers.for_owner = owner_requests.answer
@@ -562,6 +565,7 @@ class Peer:
             messages.Describe: self.inventory.answer,
             messages.Prepare: readiness.answer,
             messages.WheelsWanted: wheels.answer,
+            messages.TraceWanted: traces.answer,
             **members.requests,
             **self._accounts.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
@@ -608,7 +612,7 @@ class Peer:
         router.ready.set()
         members.start()
         overseer.start_soon(_end_restart, store, AsideBlobs(home.path, store))
-        for run in (helper.run, gossip.run, presence.run, relays.run, self._maintain):
+        for run in (helper.run, gossip.run, presence.run, relays.run, traces.run, self._maintain):
             overseer.keep(run)
         overseer.keep(self.links.run, presence.tell)
         overseer.keep(self._solitude.run)
@@ -627,7 +631,7 @@ class Peer:
         settings = Settings(
             home, self._profile, services, helper, on_jobs.secrets_changed, manners.apply
         )
-        commands |= {"set": settings.set, "usage": self._accounts.usage}
+        commands |= {"set": settings.set, "usage": self._accounts.usage, "trace": traces.command}
         commands["admit"] = newcomers.admit
         commands["explain"] = releases.with_updates(commands["explain"])
         await nursery.start(machine.control(home).serve, commands)

@@ -10,6 +10,7 @@ import os
 import re
 import resource
 import signal
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -177,3 +178,26 @@ def unbuffer_c_stdout() -> None:
         with suppress(ValueError):
             libc().setvbuf(ctypes.c_void_p.in_dll(libc(), name), None, _IONBF, ctypes.c_size_t(0))
             return
+
+
+class OwnUsage:
+    """Measures the resources that this process and its ended subprocesses use."""
+
+    def __init__(self) -> None:
+        self._cpu_us = self._peak_bytes = 0
+        self.take()
+
+    def take(self) -> tuple[int, int]:
+        """Return the microseconds of CPU time since the last call, and the peak memory.
+
+        The system keeps only the peak of a process's whole life. The second value is therefore 0
+        unless that peak was reached since the last call.
+        """
+        own = resource.getrusage(resource.RUSAGE_SELF)
+        ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+        cpu_us = int((own.ru_utime + own.ru_stime + ended.ru_utime + ended.ru_stime) * 1e6)
+        # macOS counts bytes, and other systems count KiB.
+        peak_bytes = max(own.ru_maxrss, ended.ru_maxrss) << (0 if sys.platform == "darwin" else 10)
+        used = cpu_us - self._cpu_us, peak_bytes if peak_bytes > self._peak_bytes else 0
+        self._cpu_us, self._peak_bytes = cpu_us, peak_bytes
+        return used

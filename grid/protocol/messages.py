@@ -41,6 +41,7 @@ from grid.protocol.job import WHEELS_MAX, SignedSpec, WheelRef
 from grid.protocol.lineage import Lineage
 from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
+from grid.protocol.reports.trace import LANES_MAX, LaneKey, PackedLane
 from grid.protocol.reports.usage import Ledger
 from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
@@ -807,6 +808,31 @@ class Wheels(Message, tag=121, frozen=True):
     """
 
 
+# ---- what jobs and machines are doing, which needs the feature `TRACE` ----
+
+
+class TraceWanted(Message, tag=130, frozen=True):
+    """A request for lanes of a job's trace. The reply is `TracePart`."""
+
+    job: codec.Bytes32
+    known: Annotated[list[tuple[LaneKey, int]], msgspec.Meta(max_length=LANES_MAX)]
+    """The lanes that the sender has, each with its version."""
+    of_all: bool
+    """True to ask for the lanes of all machines, and False for the receiver's own lane."""
+    fresh: bool
+    """True if the receiver should first collect the latest lanes, if it leads the job."""
+
+
+class TracePart(Message, tag=131, frozen=True):
+    """Some or all of the lanes that the sender of `TraceWanted` lacks."""
+
+    now_s: codec.Time
+    """The time on the sender's clock."""
+    lanes: list[PackedLane]
+    has_more: bool
+    is_final: bool
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -861,6 +887,8 @@ AnyMessage: TypeAlias = (
     | Usage
     | WheelsWanted
     | Wheels
+    | TraceWanted
+    | TracePart
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

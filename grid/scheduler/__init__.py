@@ -17,6 +17,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.
 - `obstacles.py` says which machines could run the waiting tasks, and who holds them.
+- `tracing.py` records in the job's trace when the script ran alone, and which tasks failed.
 - `tasks/` tracks each task from its creation to its result.
 - `helpers/` gives tasks to other peers and takes in their results.
 - `output/` records the text and the files that the script produces.

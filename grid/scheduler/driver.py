@@ -94,6 +94,7 @@ async def serve_driver(
     producer = Producer(
         scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer
     )
+    scheduler.tracer.script_runs(True)
     try:
         async for message, data in driver.frames:
             match message:
@@ -144,6 +145,7 @@ async def serve_driver(
         driver.kill("disk")
         return f"the job's data can't be stored: {error.strerror or error}"
     finally:
+        scheduler.tracer.script_runs(False)
         producer.close()
     return (
         "the driver broke the protocol: it sent a malformed frame"

@@ -47,6 +47,7 @@ from grid.protocol.job import (
     OutputFile,
     first_leader,
 )
+from grid.protocol.reports import trace
 from grid.protocol.signed import StageOptions
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
@@ -243,7 +244,7 @@ class JobRun:
         """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped")
         try:
-            with self._scope:
+            with self._scope, self._services.lane(self.job).during(trace.LEAD):
                 outcome = await self._run()
         # An error must end only this job, and not the whole peer.
         except Exception as error:
@@ -434,6 +435,7 @@ class JobRun:
             self._worked,
             next_stage=job_state.next_stage if job_state is not None else 0,
         )
+        scheduler.tracer.lane = self._services.lane(self.job)
         async with trio.open_nursery() as nursery:
             try:
                 if spec.gpus:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 import re
 import shutil
+import time
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,6 +31,8 @@ from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef, JobId
 from grid.protocol.messages import Relay
+from grid.protocol.reports import trace
+from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import (
     BLOB_ERRORS,
@@ -143,6 +146,8 @@ class JobData:
         """A callback that answers requests about the grid's shared file system (`grid://`)."""
         self.quota: Quota | None = None
         """The job's storage limit, or None if the job has the blob store to itself."""
+        self.lane = LaneRecorder(time.time)
+        """This machine's part of the job's trace, in which transfers are recorded."""
         self._fetcher = fetcher
         self._find = find
         self._requests = 0
@@ -156,12 +161,14 @@ class JobData:
         """The recent speed of downloads from other peers, or None if it has not been measured."""
         return self._fetcher.meter.bytes_per_s if self._fetcher is not None else None
 
-    async def path(self, blob: bytes, size: int, holders: Sequence[PeerId] = ()) -> Path:
+    async def path(
+        self, blob: bytes, size: int, holders: Sequence[PeerId] = (), kind: str = trace.DOWNLOAD
+    ) -> Path:
         """Pin a blob for the job and return the path of its file. Download the blob first if
         necessary.
 
-        If `holders` is empty, peers that have the blob are searched for. Raises BlobLostError or
-        OSError if the blob cannot be obtained.
+        If `holders` is empty, peers that have the blob are searched for. `kind` names the download
+        in the job's trace. Raises BlobLostError or OSError if the blob cannot be obtained.
         """
         name: BlobId = blob  # type: ignore[assignment]
         self.store.pin(self.owner, name)
@@ -172,7 +179,8 @@ class JobData:
             raise FileNotFoundError(f"no peer holds blob {blob.hex()[:12]}")
         known = list(holders) or list(await self._find(blob))
         try:
-            path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
+            with self.lane.during(kind, known[0] if len(known) == 1 else b"", max(0, size)):
+                path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
         except BLOB_ERRORS as error:
             raise BlobLostError(str(error)) from error
         # Pinning again records the blob's size, which was unknown before the download.
@@ -196,7 +204,7 @@ class JobData:
         The blob is pinned only during the call, which may therefore outlast the job.
         """
         brief = JobData(self.job, self.store, self._fetcher, self._find)
-        brief.owner = f"copy-{id(brief)}"
+        brief.owner, brief.lane = f"copy-{id(brief)}", self.lane
         try:
             source = await brief.path(ref.id, ref.size)
             await trio.to_thread.run_sync(shutil.copyfile, source, target)
@@ -349,9 +357,10 @@ class JobData:
         assert self.exchange is not None
         path = self.exchange.private_path()
         try:
-            await self._fetcher.fetch_part(
-                blob, wanted.size, holders, wanted.offset, wanted.length, path, self._find
-            )
+            with self.lane.during(trace.DOWNLOAD, size=wanted.length):
+                await self._fetcher.fetch_part(
+                    blob, wanted.size, holders, wanted.offset, wanted.length, path, self._find
+                )
         except (BlobUnavailable, OSError) as error:
             raise BlobLostError(str(error)) from error
         return self.exchange.give(path, wanted.into)

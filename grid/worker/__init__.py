@@ -16,6 +16,7 @@ one leads the job. Start reading at `runner.py`.
   arguments.
 - `scheduler_link.py` is the interface through which results reach the job's scheduler.
 - `result_hashes.py` hashes each task's result for jobs that run with `--verify`.
+- `tracing.py` records in the job's trace what the workers do.
 - `stealing/` gets tasks from other peers and sends the results back.
 - `processes/` installs packages, and starts and monitors processes.
 - `sandbox/` isolates those processes from the rest of the machine.

@@ -44,6 +44,7 @@ from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
 from grid.worker.task_queue import TaskQueue
+from grid.worker.tracing import WorkerTracer
 from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
 if TYPE_CHECKING:
@@ -79,6 +80,7 @@ class TaskRunner:
         self.closed = False
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
+        self.tracer = WorkerTracer(self.store)
         self.supervisor = WorkerSupervisor(self, processes, nursery, requests)
         self.workers = self.supervisor.workers
         self._nursery = nursery
@@ -426,7 +428,7 @@ class TaskRunner:
             self.fetches.add(held, work)
             return 0
         self._last_bundle += 1
-        bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo)
+        bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, held.arrived_s)
         if stage.options.task_timeout_s:
             self.slots.timed.set()
         cpus = self._cpus_of(work.stage)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -44,6 +45,8 @@ class HeldSegment:
     """The BLAKE3 hash of the segment's bytes, if known. Unlike `blob`, this field may be set even
     if the bytes are not stored as a file.
     """
+    arrived_s: float = field(default_factory=time.monotonic)
+    """The time at which this machine learned of the segment's tasks."""
 
 
 @dataclass(slots=True)
@@ -67,6 +70,8 @@ class HeldStage:
     needs: Resources
     function: HeldFunction
     pace: Pace
+    name: str = ""
+    """The function's name, for the job's trace."""
     held: dict[int, HeldSegment] = field(default_factory=dict)
     """The stage's segments, keyed by the index of their first task."""
     segments: SegmentTable = field(default_factory=SegmentTable)
@@ -122,11 +127,13 @@ class SegmentStore:
         self.functions[digest] = function
         return function
 
-    def add_stage(self, index: int, options: StageOptions, function: HeldFunction) -> HeldStage:
+    def add_stage(
+        self, index: int, options: StageOptions, function: HeldFunction, name: str = ""
+    ) -> HeldStage:
         """Add a stage if it is new, and return it. Call this before queueing any of its tasks."""
         stage = self.stages.get(index)
         if stage is None:
-            stage = HeldStage(index, options, options.needs, function, Pace(function.pace))
+            stage = HeldStage(index, options, options.needs, function, Pace(function.pace), name)
             self.stages[index], self.needs[stage.needs] = stage, None
             function.pace = stage.pace
         return stage

@@ -40,6 +40,7 @@ from grid.worker.sharing.turns import Demand, Party, Turns
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import WorkerPool
+    from grid.worker.tracing import WorkerTracer
     from grid.worker.worker_handle import WorkerHandle
 
 P = ParamSpec("P")
@@ -59,6 +60,7 @@ class Runner(Protocol):
 
     party: Party
     workers: list[WorkerHandle]
+    tracer: WorkerTracer
 
     @property
     def busy(self) -> int: ...
@@ -395,6 +397,8 @@ class Slots:
         The arguments describe the machine's memory. Return the bytes that will soon be free too.
         """
         self._make_room(now_s := trio.current_time())
+        for runner in self.runners:
+            runner.tracer.measured()
         workers = [worker for runner in self.runners for worker in runner.workers]
         return idle.relieve(workers, total_bytes, available_bytes, now_s)
 

@@ -33,6 +33,7 @@ from grid.worker.sharing.gpus import Lease
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 from grid.worker.task_queue import TaskQueue
+from grid.worker.tracing import WorkerTracer
 from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class SupervisedRunner(Protocol):
     queue: TaskQueue
     store: SegmentStore
     spool: Spool
+    tracer: WorkerTracer
     closed: bool
     separates_gpu_tasks: bool
 
@@ -170,6 +172,7 @@ class WorkerSupervisor:
             worker.lease.worker = worker
         child.printed = self._runner.scheduler.printed
         self.workers.append(worker)
+        self._runner.tracer.started(worker)
         self._start_rerun(rerun, worker)
         self._runner.slots.fill()
         try:
@@ -193,6 +196,8 @@ class WorkerSupervisor:
                 self._done(worker, message, data)
             case wire.Failed():
                 self._failed(worker, message, data)
+            case wire.Slow():
+                self._runner.tracer.slow(worker, message)
             case wire.Waiting():
                 worker.wait(message.blocked)
                 self._runner.slots.fill()
@@ -242,7 +247,7 @@ class WorkerSupervisor:
         body = worker.adopt(self._runner.spool, message.path) if message.path else data
         if body is None:
             return
-        self._progress(worker, bundle, message.hi, message.elapsed_us, message.final)
+        self._progress(worker, bundle, message.hi, message)
         self._runner.scheduler.result(
             bundle.stage, message.lo, message.hi, body, message.elapsed_us
         )
@@ -255,7 +260,7 @@ class WorkerSupervisor:
         if bundle is None or message.index != bundle.at or bundle.at >= bundle.hi:
             worker.end("broke the protocol")
             return
-        self._progress(worker, bundle, message.index + 1, message.elapsed_us, message.final)
+        self._progress(worker, bundle, message.index + 1, message)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._runner.scheduler.failure(bundle.stage, message, data)
         # A retired worker is already being killed, but it ran this task before the signal arrived.
@@ -294,16 +299,17 @@ class WorkerSupervisor:
         self._runner.slots.fill()
 
     def _progress(
-        self, worker: WorkerHandle, bundle: Bundle, at: int, elapsed_us: int, final: bool
+        self, worker: WorkerHandle, bundle: Bundle, at: int, report: wire.Done | wire.Failed
     ) -> None:
         """Record that the bundle's tasks before index `at` are reported, and how long they took."""
         stage = self._runner.store.stages[bundle.stage]
-        stage.pace.record(at - bundle.at, max(0, elapsed_us) / 1e6)
+        stage.pace.record(at - bundle.at, max(0, report.elapsed_us) / 1e6)
+        self._runner.tracer.reported(worker, bundle, at, report)
         if stage.attempts:
             stage.forget_attempts(bundle.at, at)
         self._start_failures = 0
         bundle.at = at
-        if final:
+        if report.final:
             worker.close(bundle)
         if worker.lease is not None:
             worker.lease.worked(trio.current_time())
@@ -322,17 +328,19 @@ class WorkerSupervisor:
             worker.unmapped(number, clean=False)
         if worker.has_nested_calls:
             self._runner.scheduler.relay_closed(worker)
-        # Don't queue the tasks again if the runner is closed. The same applies if the worker was
-        # killed to give its task back to the job's leader. This peer's heartbeats then stop listing
-        # the tasks, so the leader reassigns them.
-        if self._runner.closed or worker.child.why == "given back":
-            return
         index, _ = worker.child.progress()
         blamed = not worker.retired and worker.child.why not in ON_PURPOSE
         bundles = list(worker.bundles.values())
         culprit = next(
             (bundle for bundle in bundles if blamed and bundle.at <= index < bundle.hi), None
         )
+        # Don't queue the tasks again if the runner is closed. The same applies if the worker was
+        # killed to give its task back to the job's leader. This peer's heartbeats then stop listing
+        # the tasks, so the leader reassigns them.
+        if self._runner.closed or worker.child.why == "given back":
+            self._runner.tracer.ended(worker)
+            return
+        self._runner.tracer.ended(worker, worker.death(culprit, index) if culprit else None)
         for bundle in bundles:
             worker.close(bundle)
             if bundle is culprit:

@@ -42,6 +42,8 @@ class Bundle(msgspec.Struct):
     lo: int
     hi: int
     at: int
+    arrived_s: float
+    """The time on the monotonic clock at which this machine learned of the tasks."""
     dropped: RangeSet | None = None
     """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
 

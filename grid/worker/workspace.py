@@ -17,6 +17,7 @@ import itertools
 import logging
 import math
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -35,6 +36,8 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.policy import Refusal
+from grid.protocol.reports import trace
+from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
 from grid.storage import trees
@@ -71,6 +74,10 @@ STAT_S_MAX = 10.0
 """The time limit for looking up the folders that are shared with the sandbox. The limit is needed
 because the folders may be on a file server that is down. In that case the sandbox later fails to
 start, and the job reports that error.
+"""
+LANES_KEPT_MAX = 64
+"""The number of jobs whose lane stays in memory after they have left this machine, so that their
+leaders can still collect it.
 """
 
 
@@ -120,8 +127,20 @@ class Services:
     Either action changes the file's ctime. Without the callback, the `grid://` file system would
     take that change as a sign of damage (see `Loans`).
     """
+    wall_s: Callable[[], float] = time.time
+    lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)
+    """This machine's part of the traces of its recent jobs, with the most recent job last."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)
     _stats: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(1))
+
+    def lane(self, job: JobId) -> LaneRecorder:
+        """Return the recorder of this machine's part of a job's trace."""
+        self.lanes[job] = lane = self.lanes.pop(job, None) or LaneRecorder(self.wall_s)
+        in_use = [runner.tracer.lane for runner in self.slots.runners]
+        for each in list(self.lanes)[:-LANES_KEPT_MAX]:
+            if self.lanes[each] not in in_use:
+                del self.lanes[each]
+        return lane
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""
@@ -233,6 +252,7 @@ async def open_workspace(
     for made in (spool.folder, spool.exchange.folder):
         made.mkdir(parents=True, exist_ok=True)
     data.exchange, data.quota = spool.exchange, Quota(services.name, services.limits.scratch_bytes)
+    data.lane = services.lane(job)
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
     loans: Loans | None = None
@@ -327,6 +347,7 @@ async def open_workspace(
             data.serve,
             Party.of(job, spec),
         )
+        runner.tracer.open(data.lane)
         runner.separates_gpu_tasks = not all_see_gpus
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
             services.slots.gpus, leased, asked or all_see_gpus
@@ -338,6 +359,7 @@ async def open_workspace(
     finally:
         if runner is not None:
             runner.closed = True
+            runner.tracer.close()
             services.slots.runners.remove(runner)
         with trio.CancelScope(shield=True):
             if processes is not None:
@@ -424,6 +446,7 @@ async def _environment(
         Wheel(each.name, partial(data.copy, each.blob), each.blob.id.hex()) for each in spec.wheels
     ]
     services.installing[data.job] = spec.name
+    data.lane.begin(trace.INSTALL)
     try:
         found = await environment.ensure(
             lock, spec.python, services.environments, services.nursery, installer, wheels
@@ -438,6 +461,7 @@ async def _environment(
         await members.unpack_own_package(os.readlink(found.python), site)
         return replace(found, sites=(*found.sites, str(site)))
     finally:
+        data.lane.end(trace.INSTALL)
         services.installing.pop(data.job, None)
 
 

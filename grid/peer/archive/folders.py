@@ -42,9 +42,11 @@ KEPT: Final = "kept"
 """The file with the Unix time at which the job's retention period began."""
 FETCHED: Final = "fetched"
 """An empty file that records that the job's owner has downloaded its output and files."""
+TRACE: Final = "trace"
+"""The file that records what each machine did for the job. See `grid.peer.watching.traces`."""
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
 """The files that exist only in the folder of an ended job."""
-MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json")
+MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json", TRACE)
 BLOCK_BYTES: Final = 4_096
 
 

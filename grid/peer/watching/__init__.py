@@ -1,1 +1,4 @@
-"""Tells users what jobs and machines are doing. Nothing here affects how a job runs."""
+"""Tells users what jobs and machines are doing. Nothing here affects how a job runs.
+
+- `traces.py` collects and stores the record of what each machine did for a job.
+"""

@@ -1,4 +1,6 @@
 """The reports that machines give about themselves, for commands to show.
 
+- `trace.py` defines the record of what each machine did for a job, and `lane_recorder.py` writes
+  one machine's part of it.
 - `usage.py` defines the ledger of the work that a machine has done for each owner.
 """

@@ -32,6 +32,7 @@ from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
 from grid.protocol.job import Stored
 from grid.protocol.messages import Accepted
+from grid.protocol.reports import trace
 from grid.protocol.signed import (
     COMPLETION_DOMAIN,
     Completion,
@@ -286,7 +287,7 @@ class Completions:
 
     async def _fetch_one(self, peer: PeerId, batch: _Batch, result: ResultRange) -> None:
         try:
-            path = await self._data.path(result.blob, result.size, [peer])
+            path = await self._data.path(result.blob, result.size, [peer], trace.RESULTS)
         # The peer is gone, or it does not have the blob that it announced.
         except Exception as error:
             self._on_missing(peer, f"a result could not be fetched: {error}")

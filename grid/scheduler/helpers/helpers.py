@@ -198,6 +198,11 @@ class Helpers:
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
         scheduler.connect(hooks, policy.open_gate(context))
 
+    @property
+    def machines(self) -> list[PeerId]:
+        """The peers that work on the job, or have tried to."""
+        return [*self._known, *self.installing, *self.reasons]
+
     def _retired(self) -> None:
         self._completions.replay_ended()
         self._declarations.clear()

@@ -301,7 +301,7 @@ class Replayer:
                 0,
                 False,
             )
-            self._scheduler.recorded_failure(stage, failure, result.exception)
+            self._scheduler.recorded_failure(stage, failure, result.exception, result.peer)
             return
         skip = reuse.source_first - result.first
         if isinstance(result.result, bytes) and not (result.blobs and self._copies):

@@ -40,6 +40,7 @@ from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.scheduler.tasks.granted import Granted
+from grid.scheduler.tracing import LeaderTracer
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.worker.runner import TaskRunner
@@ -175,6 +176,7 @@ class Dispatcher:
         self.defaults = defaults
         self.spool = spool
         self.ledger = Ledger(next_stage)
+        self.tracer = LeaderTracer()
         self.claims = ClaimTable()
         self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
@@ -224,7 +226,10 @@ class Dispatcher:
             self.recorder.stage(stage, submitted)
         self._owners[stage.index] = owner
         self.runner.store.add_stage(
-            stage.index, options, self.runner.store.add_function(function.digest, function.body)
+            stage.index,
+            options,
+            self.runner.store.add_function(function.digest, function.body),
+            stage.name,
         )
         self.changed()
         return stage
@@ -259,6 +264,7 @@ class Dispatcher:
         if lo == hi or stage.cancelled:
             payloads.release(body)
             return
+        self.tracer.changed(stage)
         total = payloads.size_of(body)
         data = body if isinstance(body, bytes) else None
         if (
@@ -435,13 +441,16 @@ class Dispatcher:
             self._settled(stage, a, b)
         self.changed()
 
-    def recorded_failure(self, stage: StageState, failure: wire.Failed, exception: bytes) -> None:
-        """Settle a task with a final failure from an earlier leader's record."""
+    def recorded_failure(
+        self, stage: StageState, failure: wire.Failed, exception: bytes, peer: bytes
+    ) -> None:
+        """Settle a task with a final failure on `peer`, from an earlier leader's record."""
         index = failure.index
         if index in stage.settled:
             return
         stage.settled.add(index, index + 1)
         stage.failed += 1
+        self.tracer.failed(peer, stage, failure, again=False)
         self._owners[stage.index].settle(stage, index, index + 1, Item(None, 0, failure, exception))
         self._settled(stage, index, index + 1)
         self.changed()
@@ -477,6 +486,7 @@ class Dispatcher:
         again = self.ledger.fail(index, function, failure.index, failure.kind)
         if again is None:
             return
+        self.tracer.failed(peer, stage, failure, again)
         if again:
             self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(
                 index, failure.index
@@ -508,6 +518,7 @@ class Dispatcher:
 
         `by` is the peer that ran the tasks, if any.
         """
+        self.tracer.changed(stage)
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
         self.claims.settle(stage.index, lo, hi)

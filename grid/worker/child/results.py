@@ -36,6 +36,7 @@ from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
 from grid.api.session.session import Session
 from grid.ipc import wire
+from grid.platform.processes import OwnUsage
 from grid.worker.child.prints import Prints
 
 FLUSH_NS: Final = 50_000_000
@@ -99,6 +100,7 @@ class Reporter:
         self._began_ns = 0
         self._since_ns = 0
         self._writer = serialize.ResultWriter()
+        self._usage = OwnUsage()
         self._folder = folder
         self._files: list[tuple[int, list[Change]]] = []
         self._files_taken_until = 0
@@ -277,8 +279,9 @@ class Reporter:
                     )
                 return
         final = lo + count == self._hi
+        used = self._usage.take()
         self._session.channel.send(
-            wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path), *parts
+            wire.Done(self._run.bundle, lo, lo + count, elapsed_us, final, path, *used), *parts
         )
 
     def flush_stale(self) -> None:
@@ -384,8 +387,9 @@ class Reporter:
         elapsed_us: int,
     ) -> None:
         final = index + 1 == self._hi
+        used = self._usage.take()
         failed = wire.Failed(
-            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final
+            self._run.bundle, index, kind, type_name, message, trace, elapsed_us, final, *used
         )
         self._session.channel.send(failed, body)
 

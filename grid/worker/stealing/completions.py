@@ -31,6 +31,7 @@ from grid.protocol import codec, limits
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
 from grid.protocol.job import JobId
 from grid.protocol.messages import Completed
+from grid.protocol.reports.trace import UPLOAD, Span
 from grid.protocol.signed import COMPLETION_DOMAIN, Completion, ResultRange, TaskFailure, sign
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
@@ -49,6 +50,8 @@ FAILURES_MAX: Final = 64
 """The maximum number of failed tasks in one batch. The limit is low because each may include a
 traceback.
 """
+TRACED_BYTES_MIN: Final = 16 << 10
+"""Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
 
 class _Result(NamedTuple):
@@ -66,6 +69,9 @@ class _Batch:
     message: Completed
     ranges: list[TaskRange]
     blobs: list[bytes]
+    size: int
+    """The size of the results, including those in blobs."""
+    sent_us: int
 
 
 class CompletionQueue:
@@ -178,7 +184,10 @@ class CompletionQueue:
             return
         self.last_exchange_s = trio.current_time()
         for each in [known for known in self._sent if known <= number]:
-            for blob in self._sent.pop(each).blobs:
+            batch, lane = self._sent.pop(each), self._data.lane
+            if batch.size >= TRACED_BYTES_MIN:
+                lane.add(Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size))
+            for blob in batch.blobs:
                 self._data.store.unpin(self._data.owner, blob)  # type: ignore[arg-type]
         self.taken.unpark_all()
         # The sender may have been waiting because too many batches were unacknowledged.
@@ -324,9 +333,9 @@ class CompletionQueue:
         completion = Completion(
             self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session
         )
-        batch = _Batch(
-            Completed(sign(completion, COMPLETION_DOMAIN, self._identity)), ranges, blobs
-        )
+        message = Completed(sign(completion, COMPLETION_DOMAIN, self._identity))
+        size = sum(result.size for result in results)
+        batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us())
         self._sent[self._number] = batch
         return batch
 

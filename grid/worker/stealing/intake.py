@@ -204,7 +204,7 @@ class GrantIntake:
         self._check_epoch(declaration.epoch)
         if self.functions.get(stage, same) != same:
             store.stages.pop(stage, None)
-        known = store.add_stage(stage, declaration.options, function)
+        known = store.add_stage(stage, declaration.options, function, declaration.name)
         known.options, known.function = declaration.options, function
         if len(self.declarations) >= limits.DECLARATIONS_KEPT_MAX:
             held = self._held()

@@ -52,6 +52,7 @@ from grid.protocol.messages import (
     Release,
     Steal,
 )
+from grid.protocol.reports import trace
 from grid.protocol.signed import TaskFailure, segment_name
 from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed
@@ -226,7 +227,9 @@ class RemoteScheduler:
             # them first, so that the leader never finds them unclaimed.
             self._claim()
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
-        return sum(work.size for work in works)
+        count = sum(work.size for work in works)
+        self._data.lane.mark(trace.STEAL, granter, count)
+        return count
 
     # ---- reports from the runner ----
 

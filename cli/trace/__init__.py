@@ -1,0 +1,4 @@
+"""Reads a job's trace, the record of what each machine did for the job and when.
+
+- `reading.py` fetches the trace from the peer, and puts the machines' lanes on one clock.
+"""

@@ -1,0 +1,176 @@
+"""Fetches a job's trace from this machine's peer, and puts its lanes on one clock.
+
+`grid.protocol.reports.trace` defines lanes, spans and tasks. The peer passes the lanes on without
+looking into them, so all work on a trace is done here, in the command's own process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from cli.display.text import listed, plural, short
+from grid.ipc.control_client import Client
+from grid.protocol import codec
+from grid.protocol.job import FINAL
+from grid.protocol.reports import trace
+from grid.protocol.reports.trace import Lane, LaneKey, PackedLane, Span, Task
+
+STALE_S: Final = 5.0
+"""A lane that ends this long before the newest one comes from a machine that has stopped answering.
+Its tasks are then no longer said to be running.
+"""
+LOST: Final = "lost"
+"""The state of a task that was running when its machine last answered, or when its job ended."""
+
+
+class PlacedLane(NamedTuple):
+    """A machine's lane, whose times count from `offset_s` seconds after the trace's beginning."""
+
+    peer: str
+    offset_s: float
+    version: int
+    lane: Lane
+
+    @property
+    def until_s(self) -> float:
+        """The time up to which the lane is known."""
+        return self.offset_s + self.lane.until_us / 1e6
+
+    def period(self, span: Span) -> tuple[float, float]:
+        """Return the start and the end of one of the lane's spans, on the trace's clock."""
+        return self.offset_s + span.start_us / 1e6, self.offset_s + span.end_us / 1e6
+
+
+@dataclass
+class JobTrace:
+    """A job's trace. Its times are seconds since the job's first leader began to start the job."""
+
+    job: dict[str, Any]
+    """The object of `grid show --json`."""
+    lanes: list[PlacedLane]
+    """The lanes in the order of their beginning. A machine that has restarted has several."""
+    outdated: list[str]
+    """The machines that are known to run a release without traces."""
+
+    @property
+    def seconds(self) -> float:
+        """The time at which the last recorded activity ends."""
+        ends = (
+            each.offset_s + max((span.end_us for span in each.lane.spans), default=0) / 1e6
+            for each in self.lanes
+        )
+        return max(ends, default=0.0)
+
+    @property
+    def names(self) -> dict[str, str]:
+        """The names of the job's machines by their ids, including machines that have left."""
+        recorded = {each.peer: each.lane.name for each in self.lanes if each.lane.name}
+        return dict(self.job.get("names", {})) | recorded
+
+    def spans(self, *kinds: str) -> Iterator[tuple[PlacedLane, Span]]:
+        """Yield the spans of these kinds, each with its lane."""
+        for each in self.lanes:
+            yield from ((each, span) for span in each.lane.spans if span.kind in kinds)
+
+    def tasks(self) -> list[dict[str, Any]]:
+        """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""
+        names, rows = self.names, []
+        newest_s = max((each.until_s for each in self.lanes), default=0.0)
+        for each in self.lanes:
+            is_live = self.job["state"] not in FINAL and each.until_s > newest_s - STALE_S
+            rows += [_row(each, task, is_live, names) for task in each.lane.tasks]
+        return sorted(_joined(rows), key=lambda row: (row["stage"], row["index"], row["start_s"]))
+
+    def missing(self) -> list[dict[str, Any]]:
+        """Return the machines that worked on the job, but whose lane is not in the trace."""
+        traced, names = {each.peer for each in self.lanes}, self.names
+        done = {peer: tally["done"] for peer, tally in self.job["peers"].items() if tally["done"]}
+        if self.job["leader"] and self.job["state"] != "pending":
+            done.setdefault(self.job["leader"], 0)
+        return [
+            {
+                "peer": peer,
+                "name": names.get(peer) or short(peer),
+                "tasks": tasks,
+                "reason": "outdated" if peer in self.outdated else "unknown",
+            }
+            for peer, tasks in done.items()
+            if peer not in traced
+        ]
+
+    def missing_text(self) -> str:
+        """Return a sentence about the machines in `missing`, or "" if there are none."""
+        if not (missing := self.missing()):
+            return ""
+        names = [each["name"] for each in missing]
+        tasks = sum(each["tasks"] for each in missing)
+        why = "an older release of peergrid records none"
+        if any(each["reason"] != "outdated" for each in missing):
+            why = "the machine went away before it sent one, or ran an older release"
+        finished = f", which finished {plural(tasks, 'task')}" if tasks else ""
+        return f"there is no trace of {listed(names)}{finished}: {why}"
+
+
+class TraceReader:
+    """Reads the trace of one job again and again, and fetches only the lanes that have changed."""
+
+    def __init__(self, job: str) -> None:
+        """`job` is the job's full id."""
+        self._job = job
+        self._lanes: dict[LaneKey, tuple[PackedLane, Lane]] = {}
+
+    def read(self, client: Client) -> JobTrace:
+        """Return the trace as it is now. Raises ControlError."""
+        known = [(*key, packed.version) for key, (packed, _) in self._lanes.items()]
+        stream = client.stream("trace", job=self._job, known=known)
+        for _, _, body in stream:
+            # A lane that can't be read counts as missing.
+            with suppress(codec.CodecError):
+                packed = codec.decode(body, PackedLane)
+                self._lanes[packed.key] = packed, trace.unpack(packed.data)
+        found = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
+        lanes = [
+            PlacedLane(each.key[0].hex(), each.began_s - found[0][0].began_s, each.version, lane)
+            for each, lane in found
+        ]
+        return JobTrace(stream.result["job"], lanes, stream.result["outdated"])
+
+
+def _row(lane: PlacedLane, task: Task, is_live: bool, names: dict[str, str]) -> dict[str, Any]:
+    peer = task.peer.hex() or lane.peer
+    return {
+        "stage": task.stage,
+        "index": task.index,
+        "function": task.function,
+        "state": LOST if task.state == trace.RUNNING and not is_live else task.state,
+        "peer": peer,
+        "machine": names.get(peer) or short(peer),
+        "row": task.row if task.row >= 0 else None,
+        "start_s": round(lane.offset_s + task.start_us / 1e6, 6),
+        "seconds": task.elapsed_us / 1e6,
+        "cpu_s": task.cpu_us / 1e6 or None,
+        "start_bytes": task.start_bytes or None,
+        "peak_bytes": task.peak_bytes or None,
+        "arguments": task.arguments,
+        "error": task.error,
+    }
+
+
+def _joined(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Combine the records of each failure into one row.
+
+    The machine that ran a task knows its time, memory and arguments. The leader knows its traceback
+    and whether it ran again. Each later leader repeats the record of a final failure.
+    """
+    joined: dict[object, dict[str, Any]] = {}
+    for row in sorted(rows, key=lambda row: (row["state"] == trace.FAILED, row["state"])):
+        if row["state"] not in (trace.RAISED, trace.RETRIED, trace.FAILED):
+            joined[len(joined)] = row
+        elif (
+            known := joined.setdefault((row["stage"], row["index"], row["peer"]), row)
+        ) is not row:
+            known.update(state=row["state"], error=row["error"])
+    return list(joined.values())

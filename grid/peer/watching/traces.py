@@ -1,0 +1,295 @@
+"""Collects jobs' traces from the machines that record them, and keeps them on the jobs' replicas.
+
+Each machine records its own *lane* of a trace (see `grid.protocol.reports.trace`). Lanes are only
+ever pulled, with one request that says which versions the asker already has:
+
+- A job's leader pulls from the machines that run its tasks.
+- The other replicas pull from the leader, so that the leader's own lane survives its death.
+- A command's peer pulls from the leader too. It asks the leader to pull first, for a fresh picture.
+- If the leader doesn't answer, or its release has no traces, the asker pulls from the job's other
+  machines itself.
+
+Nothing waits for any of this, and a pull that fails is simply made good by the next. Only machines
+that are connected already are asked. Pulls become rarer as a job gets older or its trace larger.
+After the job's end, each replica pulls a last time and stores the trace beside the job's results.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from dht.supervision import Nursery
+from grid.peer.archive import folders
+from grid.protocol import codec, features, messages
+from grid.protocol.codec import CodecError
+from grid.protocol.job import FINAL, JobId
+from grid.protocol.messages import TracePart, TraceWanted
+from grid.protocol.reports.trace import PACKED_BYTES_MAX, TRACE_BYTES_MAX, StoredTrace, Trace
+from grid.storage.disk import write_file
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+    from grid.transport.mesh import Mesh
+    from grid.worker.workspace import Services
+
+PULL_S: Final = 1.0
+"""The shortest interval between two routine pulls."""
+PULL_AGE_SHARE: Final = 1 / 30
+"""The interval grows to this share of the job's age, but not beyond `SAVE_S`. That much of a dead
+machine's lane may be missing.
+"""
+PULL_BYTES_PER_S: Final = 50_000
+"""The average rate to which routine pulls are limited, for each job."""
+WATCHED_S: Final = 0.25
+WATCHED_BYTES_PER_S: Final = 500_000
+"""The shortest interval and the highest rate of the pulls that users' commands cause."""
+SAVE_S: Final = 30.0
+"""The interval at which the trace of a running job is written to disk."""
+ANSWER_S: Final = 3.0
+"""The time that a machine has to send its own lane."""
+LEADER_ANSWER_S: Final = 3 * ANSWER_S
+"""The time that a leader has for one part of a trace. It may have to pull first."""
+PARTS_MAX: Final = 2 * TRACE_BYTES_MAX // PACKED_BYTES_MAX
+"""The most requests in one pull. Any two parts together hold `PACKED_BYTES_MAX` or more."""
+LAST_PULLS_MAX: Final = 5
+"""The number of attempts to collect the whole trace of a job that has ended."""
+LOADED_MAX: Final = 8
+"""The number of traces that stay in memory, apart from those of this peer's running jobs."""
+
+
+class _Sources(NamedTuple):
+    """The machines that may have lanes of a job."""
+
+    leader: PeerId | None
+    replicas: Collection[PeerId]
+    helpers: Collection[PeerId]
+    has_ended: bool
+
+    @classmethod
+    def of(cls, shown: Mapping[str, Any]) -> _Sources:
+        """Return the sources that the object of `grid show --json` names."""
+        return cls(
+            PeerId(bytes.fromhex(shown["leader"])) if shown.get("leader") else None,
+            [PeerId(bytes.fromhex(peer)) for peer in shown.get("replicas", ())],
+            [PeerId(bytes.fromhex(peer)) for peer in shown.get("peers", ())],
+            shown.get("state") in FINAL,
+        )
+
+
+@dataclass
+class _Loaded:
+    """A trace in memory, with the state of its collection."""
+
+    trace: Trace
+    since_s: float = field(default_factory=trio.current_time)
+    saved_s: float = field(default_factory=trio.current_time)
+    pulled_s: float = -math.inf
+    pulled_bytes: int = 0
+    """The size of the lanes that the last pull brought."""
+    lock: trio.Lock = field(default_factory=trio.Lock)
+
+    def is_due(self, interval_s: float, bytes_per_s: float) -> bool:
+        waited_s = trio.current_time() - self.pulled_s
+        return waited_s >= max(interval_s, self.pulled_bytes / bytes_per_s)
+
+
+class Traces:
+    """The traces that this peer keeps or has been asked for."""
+
+    def __init__(
+        self, jobs: JobRegistry, queries: JobQueries, services: Services, mesh: Mesh
+    ) -> None:
+        self._jobs, self._queries, self._services, self._mesh = jobs, queries, services, mesh
+        self._nursery: Nursery = services.nursery
+        self._wall_s: Callable[[], float] = services.wall_s
+        self._loaded: dict[JobId, _Loaded] = {}
+        self._ending: dict[JobId, int] = {}
+        """The ended jobs whose traces are not final yet, each with its remaining attempts."""
+        jobs.on_archived = lambda job: self._ending.setdefault(job, LAST_PULLS_MAX)
+
+    # ---- routine pulls ----
+
+    async def run(self) -> None:
+        """Keep the traces of this peer's jobs up to date, until cancelled."""
+        while True:
+            await trio.sleep(PULL_S)
+            for job in dict.fromkeys((*self._jobs.led, *self._jobs.hosted, *self._ending)):
+                loaded = self._load(job)
+                age_s = trio.current_time() - loaded.since_s
+                interval_s = min(SAVE_S, age_s * PULL_AGE_SHARE)
+                if loaded.lock.locked():
+                    continue
+                if loaded.trace.is_final or self._ending.get(job) == 0:
+                    self._ending.pop(job, None)
+                elif job in self._ending or loaded.is_due(interval_s, PULL_BYTES_PER_S):
+                    if job in self._ending:
+                        self._ending[job] -= 1
+                    if (sources := self._sources(job)) is not None:
+                        self._nursery.start_soon(self._refresh, job, sources, False)
+
+    def _sources(self, job: JobId) -> _Sources | None:
+        """Return the sources of a job that this peer leads or keeps, and None for any other."""
+        known, run = self._jobs.get(job), self._jobs.running(job)
+        if known is None:
+            return None
+        # These cases avoid the full description, which lists all stages of the job.
+        if run is not None:
+            sources = _Sources.of(run.describe(0))
+            helpers = run.helpers.machines if run.helpers is not None else ()
+            return sources._replace(helpers={*sources.helpers, *helpers})
+        if known.output.outcome is None and (replica := self._jobs.hosted[job].replica):
+            return _Sources(
+                replica.leader, replica.voters, [*map(PeerId, replica.job_state.tallies)], False
+            )
+        return _Sources.of(known.describe())
+
+    async def _refresh(self, job: JobId, sources: _Sources, is_watched: bool) -> None:
+        """Pull the lanes that have changed, and store the trace if it is time for that."""
+        loaded = self._load(job)
+        trace = loaded.trace
+        async with loaded.lock:
+            is_fresh = not loaded.is_due(WATCHED_S, WATCHED_BYTES_PER_S) and not sources.has_ended
+            if trace.is_final or is_fresh:
+                return
+            loaded.pulled_bytes = 0
+            self._take_own(job, trace)
+            is_final = await self._pull_all(job, loaded, sources, is_watched or sources.has_ended)
+            loaded.pulled_s = trio.current_time()
+            if sources.has_ended or loaded.pulled_s - loaded.saved_s > SAVE_S:
+                loaded.saved_s = loaded.pulled_s
+                await self._save(job, StoredTrace([*trace.lanes.values()], is_final))
+            trace.is_final = is_final
+
+    async def _pull_all(self, job: JobId, loaded: _Loaded, sources: _Sources, fresh: bool) -> bool:
+        """Pull from the leader, or else from all other sources. Return True if that was final."""
+        if sources.leader is not None and self._can_ask(sources.leader):
+            part = await self._pull(job, loaded, sources.leader, True, fresh)
+            if part is not None and (part.is_final or not sources.has_ended):
+                return part.is_final
+        answers: list[TracePart | None] = []
+
+        async def pull(peer: PeerId) -> None:
+            answers.append(await self._pull(job, loaded, peer, peer in sources.replicas, False))
+
+        writers = (PeerId(peer) for peer, _ in loaded.trace.lanes)
+        async with trio.open_nursery() as nursery:
+            for peer in sorted({*sources.replicas, *sources.helpers, *writers}):
+                if self._can_ask(peer):
+                    nursery.start_soon(pull, peer)
+        return sources.has_ended and None not in answers
+
+    def _can_ask(self, peer: PeerId) -> bool:
+        hello = self._mesh.hello(peer)
+        return hello is not None and features.TRACE in hello.features
+
+    async def _pull(
+        self, job: JobId, loaded: _Loaded, peer: PeerId, keeps_job: bool, fresh: bool
+    ) -> TracePart | None:
+        """Fetch a peer's newer lanes. Return its last answer, or None if the pull failed.
+
+        Only a peer that `keeps_job` may pass on the lanes of other machines.
+        """
+        for _ in range(PARTS_MAX):
+            lanes = loaded.trace.lanes
+            known = [(key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer]
+            wanted = messages.encode(TraceWanted(job, known, keeps_job, fresh))
+            asked_s, limit_s = self._wall_s(), LEADER_ANSWER_S if fresh else ANSWER_S
+            try:
+                part = messages.decode(await self._mesh.request(peer, wanted, limit_s))
+            except (TransportError, CodecError, trio.TooSlowError):
+                return None
+            if not isinstance(part, TracePart):
+                return None
+            # The peer read its clock while we waited. If its time lies outside that period, its
+            # clock is off by at least the difference, and so are the beginnings of its lanes.
+            offset_s = min(max(part.now_s, asked_s), self._wall_s()) - part.now_s
+            for lane in part.lanes:
+                if keeps_job or lane.key[0] == peer:
+                    loaded.trace.take(replace(lane, began_s=max(0.0, lane.began_s + offset_s)))
+                    loaded.pulled_bytes += len(lane.data)
+            if not part.has_more:
+                return part
+            fresh = False
+        return None
+
+    def _take_own(self, job: JobId, trace: Trace) -> None:
+        if (lane := self._services.lanes.get(job)) is not None:
+            me = self._jobs.me
+            trace.take(lane.pack(me, self._services.name, trace.lanes.get(lane.key(me))))
+
+    # ---- memory and disk ----
+
+    def _load(self, job: JobId) -> _Loaded:
+        loaded = self._loaded.pop(job, None)
+        if loaded is None:
+            loaded = _Loaded(Trace())
+            # A damaged trace counts as missing. The other replicas may still have theirs.
+            with suppress(OSError, CodecError):
+                data = folders.read(self._jobs.folder / job.hex() / folders.TRACE)
+                loaded.trace = Trace(codec.decode(data, StoredTrace))
+        self._loaded[job] = loaded
+        idle = [
+            each
+            for each in self._loaded
+            if not self._jobs.is_open(each) and each not in self._ending
+        ]
+        for each in idle[:-LOADED_MAX]:
+            del self._loaded[each]
+        return loaded
+
+    async def _save(self, job: JobId, trace: StoredTrace) -> None:
+        if trace.lanes and self._jobs.get(job) is not None:
+            # The job goes on without its trace if the disk is full.
+            with suppress(OSError):
+                path = self._jobs.folder / job.hex() / folders.TRACE
+                await trio.to_thread.run_sync(write_file, path, codec.encode(trace))
+            self._jobs.archived.refresh(job)
+
+    # ---- answering ----
+
+    async def answer(self, peer: PeerId, wanted: TraceWanted) -> TracePart:
+        """Return as many of the lanes that another peer lacks as fit into a message."""
+        job = JobId(wanted.job)
+        if self._jobs.archived.was_removed(job):
+            return TracePart(self._wall_s(), [], False, False)
+        sources = self._sources(job) if wanted.fresh else None
+        if sources is not None and sources.leader == self._jobs.me:
+            await self._refresh(job, sources, True)
+        trace = self._load(job).trace if wanted.of_all else Trace()
+        # A leader packs its lane once for each of its own pulls, and not once for each replica.
+        if job not in self._jobs.led or not wanted.of_all:
+            self._take_own(job, trace)
+        lanes, room = trace.newer_than(dict(wanted.known)), PACKED_BYTES_MAX
+        part = [lane for lane in lanes if (room := room - len(lane.data)) >= 0]
+        return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
+
+    async def command(self, call: Call) -> Any:
+        """Send the lanes of a job that are newer than the client's `known`, each as an event.
+
+        Return the job's description, and those of its machines whose release records no trace.
+        """
+        job = JobId(bytes.fromhex(str(call.params["job"])))
+        shown = (await self._queries.ask(job, "show", {}))[0]
+        sources = self._sources(job) or _Sources.of(shown)
+        await self._refresh(job, sources, True)
+        known = {(peer, number): version for peer, number, version in call.params.get("known", ())}
+        for lane in self._load(job).trace.newer_than(known):
+            await call.event("lane", {}, codec.encode(lane))
+        machines = sorted({*sources.replicas, *sources.helpers, *filter(None, [sources.leader])})
+        names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
+        outdated = [peer for peer in machines if self._mesh.hello(peer) and not self._can_ask(peer)]
+        return {
+            "job": {"needs": [], **shown, "names": names},
+            "outdated": [peer.hex() for peer in outdated],
+        }

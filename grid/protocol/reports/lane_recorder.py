@@ -1,0 +1,208 @@
+"""Records one machine's lane of a job's trace, within a fixed size. See `trace.py` for the terms.
+
+Each span is kept as it comes until the lane has `SPANS_MAX` of them. The lane then chooses a
+*resolution*, and merges neighbouring spans of a track for as long as the merged span is no longer
+than that. The resolution doubles whenever the lane is full again. A long job thus gets a coarser
+picture, but a task that is longer than the resolution keeps a span of its own.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec.structs import replace
+
+from grid.protocol.reports import trace
+from grid.protocol.reports.trace import Function, Lane, PackedLane, Span, Task
+
+SPANS_MAX: Final = 1_000
+"""The most spans in a lane. That is about one for each pixel of a timeline."""
+ROWS_MAX: Final = 128
+"""The most rows of workers. The rows of a larger machine are shared by several workers."""
+PEERS_MAX: Final = 32
+"""The most peers that a lane's transfers and steals name. Further ones count as unknown."""
+FUNCTIONS_MAX: Final = 64
+NAME_CHARS_MAX: Final = 80
+SLOWEST_MAX: Final = 100
+"""The number of finished tasks that a lane keeps, which are the slowest."""
+FAILURES_MAX: Final = 100
+"""The number of tasks that a lane keeps in each state of failure, which are the first."""
+TEXT_CHARS_MAX: Final = 200
+"""The length to which a task's arguments and its error are cut."""
+TRACEBACK_CHARS_MAX: Final = 2_000
+"""The length to which the error of a FAILED task is cut. The end is kept, since it says most."""
+
+_PEAKS: Final = (*trace.ROW_KINDS, trace.MEMORY)
+"""The kinds of spans whose `size` is a peak. The sizes of all others add up."""
+
+
+class LaneRecorder:
+    """The lane that this machine is writing for one job."""
+
+    def __init__(self, wall_s: Callable[[], float]) -> None:
+        """`wall_s` returns the Unix time. Unlike a monotonic clock, that includes a suspension."""
+        self.running: Callable[[], list[Task]] = list
+        """A function that returns the job's tasks that are running on this machine."""
+        self._wall_s = wall_s
+        self._began_s = wall_s()
+        self._now_us = 0
+        self._changes = 0
+        self._tracks: dict[tuple[str, int], list[Span]] = {}
+        self._spans = 0
+        self._resolution_us = 0
+        # Each unfinished span has its start, and the number of activities that keep it open.
+        self._open: dict[tuple[str, int], tuple[int, int]] = {}
+        self._peers = {b"": 0}
+        self._numbers: dict[str, int] = {}
+        self._functions: list[Function] = []
+        self._slowest: list[tuple[int, int, Task]] = []
+        self._failures: dict[str, dict[tuple[int, int], Task]] = {}
+
+    def now_us(self) -> int:
+        """Return the time since the lane's beginning, which never decreases."""
+        self._now_us = max(self._now_us, int((self._wall_s() - self._began_s) * 1e6))
+        return self._now_us
+
+    # ---- spans ----
+
+    def add(self, span: Span) -> None:
+        """Add a span that has ended. Its start is moved to the end of its track, if necessary."""
+        self._changes += 1
+        if span.kind == trace.TASKS and span.function >= 0:
+            sums = self._functions[span.function]
+            sums.tasks += span.count
+            sums.busy_us += span.busy_us
+            sums.cpu_us += span.cpu_us
+        spans = self._tracks.setdefault((span.kind, span.track), [])
+        span.start_us = max(span.start_us, spans[-1].end_us if spans else 0)
+        span.busy_us = span.busy_us or span.end_us - span.start_us
+        self._spans += self._append(spans, span)
+        if self._spans > SPANS_MAX:
+            self._coarsen()
+
+    def mark(self, kind: str, peer: bytes, count: int) -> None:
+        """Add an event that has no duration."""
+        now_us = self.now_us()
+        self.add(Span(kind, self.track_of(peer), now_us, now_us, count=count))
+
+    def begin(self, kind: str, peer: bytes = b"") -> None:
+        """Begin an activity. Activities of one kind that overlap share their spans."""
+        key = kind, self.track_of(peer)
+        start_us, depth = self._open.get(key) or (self.now_us(), 0)
+        self._open[key] = start_us, depth + 1
+
+    def end(self, kind: str, peer: bytes = b"", size: int = 0) -> None:
+        """End an activity that `begin` has begun, and that has moved `size` bytes."""
+        key, now_us = (kind, self.track_of(peer)), self.now_us()
+        start_us, depth = self._open.pop(key)
+        if depth > 1:
+            self._open[key] = now_us, depth - 1
+        self.add(Span(*key, start_us, now_us, count=1, size=size))
+
+    @contextmanager
+    def during(self, kind: str, peer: bytes = b"", size: int = 0) -> Iterator[None]:
+        """Record a `with` block as an activity. `size` counts only if the block succeeds."""
+        moved = 0
+        self.begin(kind, peer)
+        try:
+            yield
+            moved = size
+        finally:
+            self.end(kind, peer, moved)
+
+    def track_of(self, peer: bytes) -> int:
+        """Return the track for spans that concern a peer."""
+        if peer not in self._peers and len(self._peers) <= PEERS_MAX:
+            self._peers[peer] = len(self._peers)
+        return self._peers.get(peer, 0)
+
+    def function(self, name: str) -> int:
+        """Return the number by which spans refer to a function, or -1 if there are too many."""
+        if name not in self._numbers and len(self._functions) < FUNCTIONS_MAX:
+            self._numbers[name] = len(self._functions)
+            self._functions.append(Function(name[:NAME_CHARS_MAX]))
+        return self._numbers.get(name, -1)
+
+    def _append(self, spans: list[Span], span: Span) -> int:
+        """Add a span to its track, and return the number of spans that the track has gained."""
+        if not spans or span.end_us - spans[-1].start_us > self._resolution_us:
+            spans.append(span)
+            return 1
+        last = spans[-1]
+        is_longer = span.busy_us > last.busy_us and span.stage != last.stage
+        if span.size > last.size if span.kind == trace.MEMORY else is_longer:
+            last.function, last.stage, last.first = span.function, span.stage, span.first
+        last.end_us = span.end_us
+        last.busy_us += span.busy_us
+        last.count += span.count
+        last.size = max(last.size, span.size) if span.kind in _PEAKS else last.size + span.size
+        last.cpu_us += span.cpu_us
+        last.wait_us = max(last.wait_us, span.wait_us)
+        last.failed += span.failed
+        return 0
+
+    def _coarsen(self) -> None:
+        # The loop ends, since a resolution beyond the lane's age leaves one span for each track,
+        # and the limits on rows and peers keep the tracks fewer than the target.
+        while self._spans > SPANS_MAX * 3 // 4:
+            self._resolution_us = max(1_000, 2 * self._resolution_us)
+            for key, spans in self._tracks.items():
+                merged = self._tracks[key] = []
+                self._spans += sum(self._append(merged, span) for span in spans) - len(spans)
+
+    # ---- single tasks ----
+
+    def add_task(self, task: Task) -> None:
+        """Keep a task that has ended, if it is among the slowest or among the first failures."""
+        self._changes += 1
+        if task.state == trace.DONE:
+            entry = task.elapsed_us, self._changes, _shortened(task)
+            is_full = len(self._slowest) == SLOWEST_MAX
+            (heapq.heappushpop if is_full else heapq.heappush)(self._slowest, entry)
+            return
+        kept, key = self._failures.setdefault(task.state, {}), (task.stage, task.index)
+        if key in kept or len(kept) < FAILURES_MAX:
+            kept[key] = _shortened(task)
+
+    # ---- packing ----
+
+    def pack(self, peer: bytes, name: str, known: PackedLane | None = None) -> PackedLane:
+        """Return the lane as it is now. That is `known`, if the lane has not changed since."""
+        running, now_us = self.running()[:ROWS_MAX], self.now_us()
+        if running or self._open:
+            self._changes += 1
+        if known is not None and known.version == self._changes:
+            return known
+        spans = [span for track in self._tracks.values() for span in track]
+        spans += [Span(*key, at, now_us, now_us - at) for key, (at, _) in self._open.items()]
+        spans += [self.span_of(task, trace.RUNNING) for task in running]
+        tasks = [*map(_shortened, running), *(task for _, _, task in self._slowest)]
+        tasks += [task for kept in self._failures.values() for task in kept.values()]
+        data = trace.pack(Lane(name, now_us, spans, tasks, self._functions, [*self._peers]))
+        return PackedLane(self.key(peer), self._changes, self._began_s, data)
+
+    def key(self, peer: bytes) -> trace.LaneKey:
+        """Return the lane's key, given the id of this machine."""
+        return peer, int(self._began_s * 1e3)
+
+    def span_of(self, task: Task, kind: str) -> Span:
+        """Return the span of a task that has no result."""
+        span = Span(kind, task.row, task.start_us, task.start_us + task.elapsed_us, task.elapsed_us)
+        span.size, span.function = task.peak_bytes, self.function(task.function)
+        span.stage, span.first = task.stage, task.index
+        return span
+
+
+def _shortened(task: Task) -> Task:
+    error = task.error
+    return replace(
+        task,
+        function=task.function[:NAME_CHARS_MAX],
+        arguments=task.arguments[:TEXT_CHARS_MAX],
+        error=error[-TRACEBACK_CHARS_MAX:]
+        if task.state == trace.FAILED
+        else error[:TEXT_CHARS_MAX],
+    )

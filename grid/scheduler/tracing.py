@@ -1,0 +1,57 @@
+"""Records in a job's trace what only its leader knows.
+
+That is the time in which the script ran alone, and whether a failed task ran again. The leader
+knows both for all machines, including those whose release records no trace.
+"""
+
+from __future__ import annotations
+
+import time
+
+from grid.ipc import wire
+from grid.protocol.reports import trace
+from grid.protocol.reports.lane_recorder import LaneRecorder
+from grid.protocol.reports.trace import Task
+from grid.scheduler.ledger import StageState
+from grid.worker.tracing import headline
+
+
+class LeaderTracer:
+    """The recorder of one run of a job's script."""
+
+    def __init__(self) -> None:
+        self.lane = LaneRecorder(time.time)
+        """The job's run replaces this with the lane that the peer keeps."""
+        self._is_running = self._is_alone = False
+        self._busy_stages: set[int] = set()
+
+    def script_runs(self, is_running: bool) -> None:
+        """Take note that the script has started or ended."""
+        self._is_running = is_running
+        self._update()
+
+    def changed(self, stage: StageState) -> None:
+        """Take note that some of a stage's tasks have been declared or settled."""
+        if stage.unsettled:
+            self._busy_stages.add(stage.index)
+        else:
+            self._busy_stages.discard(stage.index)
+        self._update()
+
+    def _update(self) -> None:
+        is_alone = self._is_running and not self._busy_stages
+        if is_alone != self._is_alone:
+            self._is_alone = is_alone
+            (self.lane.begin if is_alone else self.lane.end)(trace.SCRIPT)
+
+    def failed(self, peer: bytes, stage: StageState, failure: wire.Failed, again: bool) -> None:
+        """Record a task's failure on `peer`. `again` is True if the task will be retried."""
+        now_us = self.lane.now_us()
+        elapsed_us = min(max(0, failure.elapsed_us), now_us)
+        state = trace.RETRIED if again else trace.FAILED
+        task = Task(stage.index, failure.index, stage.name, state, now_us - elapsed_us, elapsed_us)
+        task.peer = peer
+        task.error = headline(failure) if again else failure.traceback or headline(failure)
+        self.lane.add_task(task)
+        if again:
+            self.lane.mark(trace.RETRY, peer, 1)

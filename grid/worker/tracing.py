@@ -1,0 +1,171 @@
+"""Records in a job's trace what its workers on this machine do.
+
+Nothing here runs for each task. The sources are a worker's reports, which each cover many short
+tasks, the `wire.Slow` messages about single tasks, and the pool's regular measurements of memory.
+Workers run untrusted code, so their numbers are limited to what the trace can hold.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from dataclasses import dataclass, field
+from typing import Final
+
+from grid.ipc import wire
+from grid.protocol.reports import trace
+from grid.protocol.reports.lane_recorder import ROWS_MAX, LaneRecorder
+from grid.protocol.reports.trace import Span, Task
+from grid.worker.segment_store import SegmentStore
+from grid.worker.worker_handle import Bundle, WorkerHandle
+
+NUMBER_MAX: Final = 1 << 42
+"""The limit on a worker's numbers, which is 50 days in microseconds, or 4 TiB."""
+ENDED_MAX: Final = 64
+"""The most slow tasks of a worker that wait for their report. A few is normal."""
+
+
+@dataclass(slots=True)
+class _Seen:
+    """The facts about one worker that have not become a part of the trace yet."""
+
+    row: int
+    peak_bytes: int = 0
+    """The worker's peak memory since its last report."""
+    last_bytes: int = 0
+    """The worker's memory at the last measurement."""
+    current: Task | None = None
+    """The task that the worker was last seen to run."""
+    ended: dict[int, Task] = field(default_factory=dict)
+    """The slow tasks that have ended but are not reported yet, by index."""
+
+
+class WorkerTracer:
+    """The recorder of one job's workers on this machine."""
+
+    def __init__(self, store: SegmentStore) -> None:
+        self.lane = LaneRecorder(time.time)
+        self._store = store
+        self._seen: dict[WorkerHandle, _Seen] = {}
+        self._measured_us = 0
+
+    def open(self, lane: LaneRecorder) -> None:
+        """Record to a lane that the peer keeps, until `close` is called."""
+        self.lane, lane.running = lane, self._running_tasks
+
+    def started(self, worker: WorkerHandle) -> None:
+        """Give a new worker the lowest row that is free."""
+        taken = {seen.row for seen in self._seen.values()}
+        self._seen[worker] = _Seen(next(row for row in itertools.count() if row not in taken))
+
+    def slow(self, worker: WorkerHandle, message: wire.Slow) -> None:
+        """Take a worker's description of a single task."""
+        bundle, seen = worker.bundles.get(message.bundle), self._seen[worker]
+        if bundle is None or not bundle.at <= message.index < bundle.hi:
+            return
+        task = self._task(seen, bundle, message.index, message.elapsed_us)
+        task.arguments, task.cpu_us = message.arguments, _limited(message.cpu_us)
+        if message.has_ended and len(seen.ended) < ENDED_MAX:
+            seen.ended[task.index], seen.current = task, None
+
+    def reported(
+        self, worker: WorkerHandle, bundle: Bundle, end: int, report: wire.Done | wire.Failed
+    ) -> None:
+        """Record the tasks from `bundle.at` to `end`, which have succeeded or failed."""
+        seen, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
+        elapsed_us, has_failed = _limited(report.elapsed_us), isinstance(report, wire.Failed)
+        peak_bytes = max(seen.peak_bytes, seen.last_bytes, _limited(report.peak_bytes))
+        span = Span(trace.TASKS, seen.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
+        span.count, span.failed, span.size = end - bundle.at, int(has_failed), peak_bytes
+        span.cpu_us = _limited(report.cpu_us)
+        span.wait_us = _limited(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
+        span.function = lane.function(self._store.stages[bundle.stage].name)
+        span.stage, span.first = bundle.stage, bundle.at
+        if isinstance(report, wire.Failed):
+            task = seen.ended.pop(bundle.at, None) or self._task(
+                seen, bundle, bundle.at, elapsed_us
+            )
+            task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
+            lane.add_task(task)
+            seen.current = None
+        for index in [index for index in seen.ended if index < end]:
+            task = seen.ended.pop(index)
+            task.state = trace.DONE
+            if span.count == 1 or not task.peak_bytes:
+                task.peak_bytes = peak_bytes
+            lane.add_task(task)
+        lane.add(span)
+        seen.peak_bytes = 0
+
+    def ended(self, worker: WorkerHandle, death: wire.Failed | None = None) -> None:
+        """Record the last task of a worker that has exited. `death` is given if the task failed."""
+        task = self._running(worker)
+        del self._seen[worker]
+        if task is None:
+            return
+        span = self.lane.span_of(task, trace.STOPPED)
+        if death is not None:
+            task.state, task.error, span.failed = trace.RAISED, headline(death), 1
+            self.lane.add_task(task)
+        self.lane.add(span)
+
+    def close(self) -> None:
+        """Record the tasks that are stopped because the job leaves this machine."""
+        for task in self._running_tasks():
+            self.lane.add(self.lane.span_of(task, trace.STOPPED))
+        # The workers may still send messages until they have exited.
+        self.lane.running, self.lane = list, LaneRecorder(time.time)
+
+    def measured(self) -> None:
+        """Record the workers' memory, which the pool has just measured."""
+        largest: Task | None = None
+        size = 0
+        for worker, seen in self._seen.items():
+            task = self._running(worker)
+            seen.last_bytes = worker.child.used_bytes
+            seen.peak_bytes = max(seen.peak_bytes, seen.last_bytes)
+            if task is not None and seen.last_bytes > size:
+                largest, size = task, seen.last_bytes
+        since_us, now_us = self._measured_us, self.lane.now_us()
+        self._measured_us = now_us
+        if largest is not None:
+            span = Span(trace.MEMORY, 0, since_us or now_us, now_us, size=size)
+            span.function = self.lane.function(largest.function)
+            span.stage, span.first = largest.stage, largest.index
+            self.lane.add(span)
+
+    def _running_tasks(self) -> list[Task]:
+        return [task for worker in self._seen if (task := self._running(worker))]
+
+    def _running(self, worker: WorkerHandle) -> Task | None:
+        bundle = worker.running
+        if bundle is None:
+            return None
+        index, started_ns = worker.child.progress()
+        if not bundle.at <= index < bundle.hi:
+            return None
+        seen = self._seen[worker]
+        task = self._task(seen, bundle, index, (time.monotonic_ns() - started_ns) // 1000)
+        task.peak_bytes = max(task.peak_bytes, worker.child.used_bytes)
+        return task
+
+    def _task(self, seen: _Seen, bundle: Bundle, index: int, elapsed_us: int) -> Task:
+        """Return the record of the task that a worker has been running for this long."""
+        task = seen.current
+        if task is None or (task.stage, task.index) != (bundle.stage, index):
+            name = self._store.stages[bundle.stage].name
+            task = seen.current = Task(bundle.stage, index, name, trace.RUNNING, 0, 0)
+            task.row, task.start_bytes = seen.row % ROWS_MAX, seen.last_bytes
+        now_us = self.lane.now_us()
+        task.elapsed_us = min(_limited(elapsed_us), now_us)
+        task.start_us = now_us - task.elapsed_us
+        return task
+
+
+def headline(failure: wire.Failed) -> str:
+    """Return a failure without its traceback, such as "ValueError: no such row"."""
+    return ": ".join(filter(None, (failure.type_name, failure.message)))
+
+
+def _limited(number: int) -> int:
+    return number if 0 <= number <= NUMBER_MAX else NUMBER_MAX * (number > 0)
