@@ -1,0 +1,50 @@
+"""Turns a job's trace into the JSON from which the page draws that job.
+
+A trace may have 100,000 spans, and an open page asks for it every second. Spans are therefore
+passed on as they were recorded, and `page/trace.js` arranges them in the browser.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from cli.display.text import short
+from cli.trace.reading import STALE_S, JobTrace, PlacedLane
+from grid.protocol.reports.trace import DONE
+
+TASKS_MAX: Final = 100
+"""The most tasks in each state that the page lists. A trace may hold that many for each machine."""
+
+
+def job_view(trace: JobTrace) -> dict[str, Any]:
+    """Return all that the page shows about a job, apart from its output and its files."""
+    names = trace.names
+    by_state: dict[str, list[dict[str, Any]]] = {}
+    for task in trace.tasks():
+        by_state.setdefault(task["state"], []).append(task)
+    by_state.get(DONE, []).sort(key=lambda task: -task["seconds"])
+    return {
+        "job": trace.job,
+        "advice": "",
+        "missing": trace.missing_text(),
+        "seconds": trace.seconds,
+        "stale_s": STALE_S,
+        "lanes": [_lane(each, names) for each in trace.lanes],
+        "tasks": [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]],
+    }
+
+
+def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, Any]:
+    peers = [peer.hex() for peer in placed.lane.peers]
+    return {
+        "peer": placed.peer,
+        "name": names.get(placed.peer) or short(placed.peer),
+        "offset_s": placed.offset_s,
+        "until_s": placed.until_s,
+        "peers": [{"id": peer, "name": names.get(peer) or short(peer)} for peer in peers],
+        # These structs become arrays, with their fields in the order of `reports/trace.py`.
+        "functions": msgspec.to_builtins(placed.lane.functions),
+        "spans": msgspec.to_builtins(placed.lane.spans),
+    }
