@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from blake3 import blake3
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.protocol.job import JobId
+from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload
@@ -293,12 +295,13 @@ class FakeData:
         self.counts = StoredBlobs()
         self.fetched: list[bytes] = []
         self.blobs: dict[bytes, bytes] = {} if blobs is None else blobs
+        self.lane = LaneRecorder(time.time)
         self.lost = False
         self.gate: trio.Event | None = None
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
 
-    async def path(self, blob: bytes, size: int, holders: Any = ()) -> Path:
+    async def path(self, blob: bytes, size: int, holders: Any = (), kind: str = "") -> Path:
         await trio.lowlevel.checkpoint()
         if self.lost or blob not in self.blobs:
             raise FileNotFoundError("no peer holds it")
