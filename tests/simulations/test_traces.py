@@ -1,0 +1,135 @@
+"""Tests that a job's trace is whole on every machine, whichever machines have died."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from cli.trace.reading import TraceReader
+from grid.ipc.control_client import ControlError
+from grid.peer.members.profile import Profile
+from grid.protocol import features
+from grid.protocol.reports import trace
+from simulations.doubles.sources import here
+from tests.simulations.test_takeover import JOB, play
+
+
+class Events(list):
+    result = None
+
+
+async def read(story, host):
+    events = Events()
+    events.result = await host.ask("trace", {"job": story.job.id}, lambda *e: events.append(e))
+    return TraceReader(story.job.id).read(SimpleNamespace(stream=lambda *_, **__: events))
+
+
+def tasks_by_machine(found):
+    counts = {}
+    for lane, span in found.spans(trace.TASKS):
+        counts[lane.lane.name] = counts.get(lane.lane.name, 0) + span.count
+    return counts
+
+
+def leaders(found):
+    return [lane.lane.name for lane, _ in sorted(found.spans(trace.LEAD), key=start)]
+
+
+def start(pair):
+    return pair[0].period(pair[1])[0]
+
+
+def file_of(story, host):
+    return host.home / "jobs" / story.job.id / "trace"
+
+
+def pretend_older(monkeypatch, name):
+    usual = Profile.hello
+
+    def hello(self):
+        found = usual(self)
+        without = tuple(each for each in found.features if each != features.TRACE)
+        return replace(found, features=without) if here.get().name == name else found
+
+    monkeypatch.setattr(Profile, "hello", hello)
+
+
+def test_the_trace_outlives_the_leader_and_then_every_process():
+    async def plot(story, laptop, desk, spot):
+        await story.detach()
+        await trio.sleep(4)
+        # Nobody has asked for the trace so far.
+        await laptop.kill()
+        successor = await story.finishes(desk)
+        await trio.sleep(30)
+        for host in (desk, spot):
+            await host.kill()
+        desk.start(story.nursery)
+        await desk.ready.wait()
+        found = await read(story, desk)
+        assert leaders(found) == [laptop.name, successor]
+        assert set(tasks_by_machine(found)) == {laptop.name, desk.name, spot.name}
+        assert any(found.spans(trace.STEAL))
+        assert found.missing() == []
+        assert "running" not in {task["state"] for task in found.tasks()}
+
+    play(plot, 3)
+
+
+def test_any_machine_shows_running_tasks_and_then_all_tasks_in_spite_of_wrong_clocks():
+    async def plot(story, laptop, desk, spot):
+        desk.wall_offset_s, spot.wall_offset_s = 200.0, -100.0
+        await story.detach(replicas=1)
+        await trio.sleep(2)
+        running = [row for row in (await read(story, spot)).tasks() if row["state"] == "running"]
+        assert {row["machine"] for row in running} == {laptop.name, desk.name, spot.name}
+        await story.finishes(laptop)
+        for host in (spot, desk, laptop):
+            found = await read(story, host)
+            done = {found.names[peer]: tally["done"] for peer, tally in found.job["peers"].items()}
+            assert tasks_by_machine(found) == done
+            assert sum(done.values()) == JOB.tasks
+            took_s = found.job["ended_s"] - found.job["submitted_s"]
+            assert found.seconds == pytest.approx(took_s, abs=0.5)
+
+    play(plot, 3)
+
+
+@pytest.mark.parametrize("older", ["h0", "h2"], ids=["leader", "helper"])
+def test_a_machine_of_an_older_release_is_named_and_the_others_are_shown(monkeypatch, older):
+    pretend_older(monkeypatch, older)
+
+    async def plot(story, *hosts):
+        await story.detach()
+        await story.finishes(hosts[1])
+        found = await read(story, hosts[1])
+        assert set(tasks_by_machine(found)) == {"h0", "h1", "h2"} - {older}
+        ((missing),) = found.missing()
+        assert (missing["name"], missing["reason"]) == (older, "outdated")
+        assert sum(tasks_by_machine(found).values()) + missing["tasks"] == JOB.tasks
+        assert f"no trace of {older}, which finished" in found.missing_text()
+
+    play(plot, 3)
+
+
+def test_a_damaged_trace_is_fetched_again_and_a_forgotten_one_is_gone():
+    async def plot(story, laptop, desk, spot):
+        await story.detach()
+        await story.finishes(laptop)
+        await trio.sleep(30)
+        before = tasks_by_machine(await read(story, desk))
+        await desk.kill()
+        file_of(story, desk).write_bytes(b"\xc1 damaged")
+        desk.start(story.nursery)
+        await trio.sleep(10)
+        assert tasks_by_machine(await read(story, desk)) == before
+        await story.ask(laptop, "forget")
+        for host in (laptop, desk, spot):
+            assert not file_of(story, host).exists()
+            with pytest.raises(ControlError, match="removed"):
+                await read(story, host)
+
+    play(plot, 3)
