@@ -107,7 +107,7 @@ def test_a_machine_of_an_older_release_is_named_and_the_others_are_shown(monkeyp
         await story.finishes(hosts[1])
         found = await read(story, hosts[1])
         assert set(tasks_by_machine(found)) == {"h0", "h1", "h2"} - {older}
-        ((missing),) = found.missing()
+        (missing,) = found.missing()
         assert (missing["name"], missing["reason"]) == (older, "outdated")
         assert sum(tasks_by_machine(found).values()) + missing["tasks"] == JOB.tasks
         assert f"no trace of {older}, which finished" in found.missing_text()

@@ -50,6 +50,7 @@ class LaneRecorder:
         self._began_s = wall_s()
         self._now_us = 0
         self._changes = 0
+        self._had_running = False
         self._tracks: dict[tuple[str, int], list[Span]] = {}
         self._spans = 0
         self._resolution_us = 0
@@ -71,14 +72,14 @@ class LaneRecorder:
     def add(self, span: Span) -> None:
         """Add a span that has ended. Its start is moved to the end of its track, if necessary."""
         self._changes += 1
+        spans = self._tracks.setdefault((span.kind, span.track), [])
+        span.start_us = max(span.start_us, spans[-1].end_us if spans else 0)
+        span.busy_us = span.busy_us or span.end_us - span.start_us
         if span.kind == trace.TASKS and span.function >= 0:
             sums = self._functions[span.function]
             sums.tasks += span.count
             sums.busy_us += span.busy_us
             sums.cpu_us += span.cpu_us
-        spans = self._tracks.setdefault((span.kind, span.track), [])
-        span.start_us = max(span.start_us, spans[-1].end_us if spans else 0)
-        span.busy_us = span.busy_us or span.end_us - span.start_us
         self._spans += self._append(spans, span)
         if self._spans > SPANS_MAX:
             self._coarsen()
@@ -172,8 +173,9 @@ class LaneRecorder:
     def pack(self, peer: bytes, name: str, known: PackedLane | None = None) -> PackedLane:
         """Return the lane as it is now. That is `known`, if the lane has not changed since."""
         running, now_us = self.running()[:ROWS_MAX], self.now_us()
-        if running or self._open:
+        if running or self._had_running or self._open:
             self._changes += 1
+        self._had_running = bool(running)
         if known is not None and known.version == self._changes:
             return known
         spans = [span for track in self._tracks.values() for span in track]
