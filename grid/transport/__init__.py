@@ -11,8 +11,8 @@ addresses by their ids.
 - `remote.py` holds each remote peer's connection state, and `twins.py` detects cloned machines.
 - `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.
 - `outgoing.py` queues messages for senders that cannot wait.
-- `meter.py` measures the speed of file transfers, and `compression.py` compresses the data if the
-  link is slow.
+- `meter.py` counts bytes and measures the speed of file transfers. `compression.py` compresses the
+  data if the link is slow.
 - `join/` gets a certificate for a new machine that has an invite.
 - `codes/` gets that invite to a new machine whose user has typed a short code.
 - `errors.py` and `limits.py` define the exceptions and the limits.

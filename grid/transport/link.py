@@ -51,7 +51,7 @@ from grid.transport.limits import (
     REQUESTS_BYTES_MAX,
     REQUESTS_WAITING_MAX,
 )
-from grid.transport.meter import METERED_BYTES_MIN, Meter
+from grid.transport.meter import METERED_BYTES_MIN, Meter, Traffic
 from grid.transport.noise import Buffer
 
 _HEADER: Final = struct.Struct(">BI")
@@ -113,6 +113,8 @@ class Link:
         """The reason for which the link has ended or is ending."""
         self.meter: Meter | None = None
         """An optional meter, set by the owner, that measures the speed of this link's writes."""
+        self.traffic = Traffic()
+        """The totals to which this link adds. The owner may share one object between links."""
         self.on_path: Callable[[bytes], Awaitable[bytes]] | None = None
         self.on_note: Callable[[bytes], None] | None = None
         """The handlers of `PATH_REQUEST` and `PATH_NOTE` frames. The owner sets them if both sides
@@ -253,13 +255,14 @@ class Link:
                 with trio.move_on_after(KEEPALIVE_S):
                     frames = await self.outbox.take()
                 headers = b"".join(_HEADER.pack(frame.kind, frame.id) for frame in frames)
-                size = sum(len(frame.payload) for frame in frames) if self.meter is not None else 0
+                size = sum(len(frame.payload) for frame in frames)
                 meter = self.meter if size >= METERED_BYTES_MIN else None
                 if meter is not None:
                     meter.begin()
                 kinds = {frame.kind for frame in frames}
                 self._replies_moving += REPLY in kinds
                 await channel.send(headers, *(frame.payload for frame in frames))
+                self.traffic.sent_bytes += size
                 if REPLY in kinds:
                     self._reply_moved()
                 if meter is not None:
@@ -281,6 +284,7 @@ class Link:
                 for kind, number in _HEADER.iter_unpack(await channel.receive(DEAD_S)):
                     self._replies_moving += kind == REPLY
                     frame = Frame(kind, number, await channel.receive(DEAD_S))
+                    self.traffic.received_bytes += len(frame.payload)
                     if kind == REPLY:
                         self._reply_moved()
                     if kind == MOVE and channel is self._original:

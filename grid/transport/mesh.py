@@ -73,7 +73,7 @@ from grid.transport.limits import (
     UNREPORTED_LINKS_MAX,
 )
 from grid.transport.link import Link
-from grid.transport.meter import Meter
+from grid.transport.meter import Meter, Traffic
 from grid.transport.paths.paths import Paths
 from grid.transport.paths.routes import Member
 from grid.transport.reception import Reception
@@ -163,6 +163,7 @@ class Mesh:
         self._nursery: Overseer | None = None
         self._links: dict[Link, None] = {}
         """All running links, including those for blobs."""
+        self._traffic = Traffic()
         self._reception = Reception(
             self.credentials,
             self._service,
@@ -278,6 +279,13 @@ class Mesh:
 
     def connected(self) -> list[PeerId]:
         return [remote.id for remote in self._remotes.values() if remote.link is not None]
+
+    def traffic(self) -> Traffic:
+        """Return the bytes of messages and blobs since the start, including those relayed for
+        others. The DHT's datagrams are not counted.
+        """
+        own, relayed = self._traffic, self.paths.relay.relayed_bytes
+        return Traffic(own.sent_bytes + relayed, own.received_bytes + relayed)
 
     def channels(self) -> list[SecureChannel]:
         """Return the channel of each control connection."""
@@ -492,6 +500,7 @@ class Mesh:
 
     async def _run_link(self, remote: Remote, link: Link) -> None:
         self._links[link] = None
+        link.traffic = self._traffic
         try:
             with contained("a connection"):
                 await link.run()

@@ -1,12 +1,13 @@
-"""Estimates the throughput of file transfers between peers by timing the transfers themselves.
+"""Counts the traffic between peers, and estimates the throughput of file transfers.
 
-The estimate therefore needs no test traffic. The transport uses the estimate, for example, to
-decide whether to compress data.
+The estimate comes from timing the transfers themselves, and so needs no test traffic. The transport
+uses it, for example, to decide whether to compress data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import Final
 
 import trio
@@ -17,6 +18,14 @@ transfers weigh more than old ones.
 """
 METERED_BYTES_MIN: Final = 1 << 16
 """Smaller transfers are ignored, because their duration reflects latency and not bandwidth."""
+
+
+@dataclass(slots=True)
+class Traffic:
+    """Running totals of the bytes in frames, without the overhead of framing and encryption."""
+
+    sent_bytes: int = 0
+    received_bytes: int = 0
 
 
 class Meter:
