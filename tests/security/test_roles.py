@@ -58,7 +58,7 @@ REPLIES = {
     "Chunks",
     "RosterPage",
 }
-REPLIES |= {"Prepared", "Described", "Usage", "Wheels"}
+REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart"}
 FOR_ALL = {
     "Announcement",
     "JobsWanted",
@@ -72,7 +72,7 @@ FOR_ALL = {
     "RosterDigest",
     "RosterWanted",
 }
-FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted"}
+FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:
