@@ -43,6 +43,11 @@ class PlacedLane(NamedTuple):
         """Return the start and the end of one of the lane's spans, on the trace's clock."""
         return self.offset_s + span.start_us / 1e6, self.offset_s + span.end_us / 1e6
 
+    def function_of(self, span: Span) -> str:
+        """Return the name of a span's function, or "?" if the lane does not have it."""
+        functions = self.lane.functions
+        return functions[span.function].name if 0 <= span.function < len(functions) else "?"
+
 
 @dataclass
 class JobTrace:

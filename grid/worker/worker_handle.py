@@ -21,6 +21,7 @@ import trio
 
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet
+from grid.protocol.reports.trace import OUT_OF_MEMORY
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SharedFile, Spool
 from grid.worker.processes.channel import ChildGone
@@ -301,6 +302,6 @@ class WorkerHandle:
         )
         kind, message = {
             "timeout": (wire.TIMEOUT, "the task ran longer than its time limit"),
-            "memory": (wire.MEMORY, "the task used more memory than its limit"),
+            "memory": (wire.MEMORY, OUT_OF_MEMORY),
         }.get(why, (wire.DIED, f"the worker process died while it ran the task ({how})"))
         return wire.Failed(bundle.number, index, kind, "", message, "", 0, False)

@@ -63,6 +63,8 @@ FAILED: Final = "failed"
 """The leader passed the task's failure on to the script."""
 RETRIED: Final = "retried"
 """The leader queued the failed task again."""
+OUT_OF_MEMORY: Final = "the task used more memory than its limit"
+"""The error of a task that was ended for its memory."""
 
 PACKED_BYTES_MAX: Final = 512 << 10
 """The size limit of a packed lane. A full lane usually takes about 25 KB."""

@@ -1,0 +1,298 @@
+"""Says in one sentence where a job's time went, if its trace shows a cause. Nothing here does I/O.
+
+Each possible cause is charged with the time for which the job waited for it: the script with the
+time in which it ran alone, a task with the time in which no other task ran, and a transfer with the
+time in which it left a machine's workers idle. The cause with the most time is named, provided that
+this time is long both in seconds and as a share of the job's. Otherwise the job is healthy and gets
+no advice. Time for which nothing is recorded, such as a wait behind another job, is charged to
+nothing, and so only makes advice less likely.
+
+Two causes can't be told from waiting, and have their own files. `growth.py` finds growing memory,
+which is named first because it can end the job. `speeds.py` finds a slow machine, which is named
+last because the other machines take over its tasks.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from typing import Any, Final, NamedTuple
+
+from cli.display.text import format_duration, format_size, listed, one_line, plural, short
+from cli.trace.growth import growths
+from cli.trace.reading import JobTrace, PlacedLane
+from cli.trace.speeds import slow_machines
+from grid.protocol.reports import trace as kinds
+from grid.protocol.reports.trace import Span
+
+WAIT_MIN_S: Final = 4.0
+SHARE_MIN: Final = 0.4
+"""A cause is named only if it took `WAIT_MIN_S`, and this share of the job's time."""
+OUTLIER_RATIO: Final = 3.0
+"""A task is slow if it took this many times as long as any other. Less is just uneven work."""
+SCRIPT_STEP_MIN_S: Final = 0.02
+"""Shorter steps of the script between two calls are the ordinary cost of making calls."""
+TRANSFER_MIN_S: Final = 0.25
+"""Shorter transfers consist mostly of round trips and writes to disk, whatever the link's rate."""
+SLICES: Final = 400
+"""The number of equal slices into which the job's time is cut, to find what overlaps."""
+
+_Spans = Iterable[tuple[PlacedLane, Span]]
+
+
+class Advice(NamedTuple):
+    """A sentence for the user, with the machine and the task that it is about, if any."""
+
+    code: str
+    """One of "slow_task", "serial_script", "slow_link", "slow_machine", "memory" and "install"."""
+    text: str
+    peer: str | None = None
+    task: tuple[int, int] | None = None
+    """The task's stage and index."""
+
+
+def advice(trace: JobTrace) -> Advice | None:
+    """Return the main reason why a job is slow, or None if its trace shows no such reason."""
+    job = _Job(trace)
+    found = _memory(job)
+    if found is None and job.seconds >= WAIT_MIN_S:
+        waits = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
+        found = max(waits, key=lambda wait: wait[0])[1] if waits else _slow_machine(job)
+    return found and found._replace(text=one_line(found.text))
+
+
+class _Job:
+    """A trace, with the job's time cut into slices.
+
+    A *profile* has a number for each slice, which says how many activities went on at once during
+    that slice, on average.
+    """
+
+    def __init__(self, trace: JobTrace) -> None:
+        self.trace, self.seconds, self.tasks = trace, trace.seconds, trace.tasks()
+        self._names = trace.names
+        self._slice_s = max(self.seconds, 1e-3) / SLICES
+        self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
+        # A takeover's gap begins when a leader is last heard of. Before the first known leader,
+        # there may have been one whose lane is missing.
+        leads = [*trace.spans(kinds.LEAD)]
+        first_s = min((lane.period(span)[0] for lane, span in leads), default=self.seconds)
+        periods = [(0.0, first_s, 1.0), *((*lane.period(span), 1.0) for lane, span in leads)]
+        self.led = [min(1.0, each) for each in self.profile_of(periods)]
+        self.counted_s = self.total(map(max, self.led, self.working))
+        """The job's time without the gaps in which it had neither a leader nor a running task."""
+
+    def profile(self, spans: _Spans) -> list[float]:
+        """Return the profile of spans. A merged span's activity is spread evenly over it."""
+        return self.profile_of(
+            (*lane.period(span), span.busy_us / (span.end_us - span.start_us))
+            for lane, span in spans
+            if span.end_us > span.start_us
+        )
+
+    def profile_of(self, periods: Iterable[tuple[float, float, float]]) -> list[float]:
+        """Return the profile of periods, which each have a start, an end and a level."""
+        steps = [0.0] * (SLICES + 2)
+        for start_s, end_s, level in periods:
+            for at_s, step in (start_s, level), (end_s, -level):
+                index, part = divmod(min(at_s / self._slice_s, SLICES), 1)
+                steps[int(index)] += step * (1 - part)
+                steps[int(index) + 1] += step * part
+        return [*accumulate(steps[:SLICES])]
+
+    def total(self, profile: Iterable[float], unless: Iterable[float] = (0.0,) * SLICES) -> float:
+        """Return the seconds in which an activity went on while the one in `unless` did not."""
+        pairs = zip(profile, unless, strict=True)
+        return self._slice_s * sum(min(a, 1) * max(0, 1 - b) for a, b in pairs)
+
+    def matters(self, seconds: float, repeated_s: float = 0.0) -> bool:
+        """Return True if a time is worth naming. `repeated_s` is left out of the job's time."""
+        return seconds >= max(WAIT_MIN_S, SHARE_MIN * (self.counted_s - repeated_s))
+
+    def share(self, seconds: float) -> str:
+        """Format a part of the job's time, as in "40s of 45s"."""
+        return f"{format_duration(min(seconds, self.seconds))} of {format_duration(self.seconds)}"
+
+    def name(self, peer: str) -> str:
+        return self._names.get(peer) or short(peer)
+
+    def call(self, peer: str, task: tuple[int, int], function: str) -> str:
+        """Describe a task, as in "task 0:17, render(17), on laptop"."""
+        texts = (row["arguments"] for row in self.tasks if _key(row) == task)
+        arguments = max(texts, default="")
+        call = f"{function}({arguments})" if arguments else function
+        return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
+
+
+def _key(row: dict[str, Any]) -> tuple[int, int]:
+    return row["stage"], row["index"]
+
+
+def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
+    """Charge the script with the time in which it ran alone and was not downloading anything."""
+    runs: dict[str, float] = defaultdict(float)
+    for lane in job.trace.lanes:
+        steps = [
+            (lane, span)
+            for span in lane.lane.spans
+            if span.kind == kinds.SCRIPT and span.busy_us >= span.count * SCRIPT_STEP_MIN_S * 1e6
+        ]
+        if steps:
+            downloads = ((lane, span) for span in lane.lane.spans if span.kind == kinds.DOWNLOAD)
+            runs[lane.peer] += job.total(job.profile(steps), unless=job.profile(downloads))
+    # Each new leader runs the script again. The longest run shows what the script costs by itself,
+    # and the others are the cost of the takeovers.
+    longest_s, all_s = max(runs.values(), default=0.0), sum(runs.values())
+    if job.matters(longest_s, repeated_s=all_s - longest_s):
+        percent = min(all_s / job.seconds, 1) * 100
+        text = f"the script itself ran alone for {percent:.0f} % of the time ({job.share(all_s)})"
+        yield longest_s, Advice("serial_script", text, max(runs, key=runs.__getitem__))
+
+
+def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
+    """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
+    # A task may have run several times. The run that finished says how long the task takes.
+    ranked = sorted(job.tasks, key=lambda row: (row["state"] == kinds.DONE, row["seconds"]))
+    runs = sorted({_key(row): row for row in ranked}.values(), key=lambda row: -row["seconds"])
+    if not runs or not _has_comparison(job, slowest := runs[0]):
+        return
+    if len(runs) > 1 and slowest["seconds"] < OUTLIER_RATIO * runs[1]["seconds"]:
+        return
+    task = _key(slowest)
+    periods = [
+        (row["start_s"], row["start_s"] + row["seconds"], 1.0)
+        for row in job.tasks
+        if _key(row) == task
+    ]
+    periods += [
+        (*lane.period(span), 1.0)
+        for lane, span in job.trace.spans(kinds.STOPPED)
+        if (span.stage, span.first) == task and not span.failed
+    ]
+    own = job.profile_of(periods)
+    alone_s = job.total(own, unless=(max(0, a - b) for a, b in zip(job.working, own, strict=True)))
+    if job.matters(alone_s):
+        took = "has taken" if slowest["state"] == kinds.RUNNING else "took"
+        call = job.call(slowest["peer"], task, slowest["function"])
+        text = f"one task {took} {job.share(slowest['seconds'])}: {call}"
+        yield alone_s, Advice("slow_task", text, slowest["peer"], task)
+
+
+def _has_comparison(job: _Job, row: dict[str, Any]) -> bool:
+    """Return True if a task that compares with this one has finished.
+
+    The first of several equal tasks would otherwise count as slow, and so would a job's only task.
+    """
+    is_done = row["state"] == kinds.DONE
+    stage = next((each for each in job.trace.job["stages"] if each["index"] == row["stage"]), None)
+    sums = [function for lane in job.trace.lanes for function in lane.lane.functions]
+    if stage is not None and stage["total"] > 1:
+        if stage["done"] <= is_done:
+            return False
+        sums = [function for function in sums if function.name == row["function"]]
+    return sum(function.tasks for function in sums) > is_done
+
+
+def _links(job: _Job) -> Iterator[tuple[float, Advice]]:
+    """Charge each kind of transfer with the time for which it left a machine's workers idle."""
+    transfers: dict[str, dict[str, list[tuple[PlacedLane, Span]]]] = {}
+    for lane, span in job.trace.spans(kinds.UPLOAD, kinds.RESULTS, kinds.DOWNLOAD):
+        if max(span.wait_us, span.busy_us / max(span.count, 1)) >= TRANSFER_MIN_S * 1e6:
+            senders = lane.lane.peers[span.track : span.track + 1]
+            peer = b"".join(senders).hex() if span.kind == kinds.RESULTS else lane.peer
+            transfers.setdefault(span.kind, {}).setdefault(peer, []).append((lane, span))
+    for kind, by_peer in transfers.items():
+        waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items() if peer}
+        if peers := [peer for peer, wait_s in waits.items() if job.matters(wait_s)]:
+            spans = [each for peer in peers for each in by_peer[peer]]
+            yield max(waits.values()), _link_advice(job, kind, peers, spans)
+
+
+def _idle_s(job: _Job, peer: str, transfers: _Spans) -> float:
+    """Return the time for which a machine's workers were idle during these transfers."""
+    # A transfer from a dead leader hangs until the takeover, which is not the link's fault.
+    moving = [*map(min, job.profile(transfers), job.led)]
+    lanes = [lane for lane in job.trace.lanes if lane.peer == peer]
+    if not lanes:
+        return job.total(moving, unless=job.working)
+    work = [(each, s) for each in lanes for s in each.lane.spans if s.kind in kinds.ROW_KINDS]
+    rows = len({span.track for _, span in work}) or 1
+    return job.total(moving, unless=(level / rows for level in job.profile(work)))
+
+
+def _link_advice(
+    job: _Job, kind: str, peers: list[str], spans: list[tuple[PlacedLane, Span]]
+) -> Advice:
+    moving = job.profile(spans)
+    leads = {
+        lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))
+        for lane, span in job.trace.spans(kinds.LEAD)
+        if lane.peer not in peers
+    }
+    leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
+    machines = listed([job.name(peer) for peer in peers])
+    if kind == kinds.DOWNLOAD:
+        what = f"sending arguments and files to {machines}"
+    else:
+        what = f"sending results from {machines}" + (f" to {job.name(leader)}" if leader else "")
+    # The size of a transfer is known only once it has succeeded.
+    ended = [(lane, span) for lane, span in spans if span.size]
+    link = size = ""
+    if ended_s := job.total(job.profile(ended)):
+        moved = sum(span.size for _, span in ended)
+        rate = moved * 8 / 1e6 / ended_s
+        link = f" over a {float(f'{rate:.2g}'):g} Mbit/s link"
+        size = f", for {format_size(moved)}"
+    text = f"{what}{link} took {job.share(job.total(moving))}{size}"
+    # If several machines wait, the end that they have in common is the likely cause.
+    return Advice("slow_link", text, peers[0] if len(peers) == 1 else leader)
+
+
+def _install(job: _Job) -> Iterator[tuple[float, Advice]]:
+    """Charge the installation of packages with the time in which nothing else went on."""
+    if installs := [*job.trace.spans(kinds.INSTALL)]:
+        others = job.profile(job.trace.spans(kinds.SCRIPT, kinds.DOWNLOAD))
+        wait_s = job.total(job.profile(installs), unless=map(max, job.working, others))
+        if job.matters(wait_s):
+            peer = max(installs, key=lambda each: each[1].busy_us)[0].peer
+            text = f"installing the job's packages on {job.name(peer)} took {job.share(wait_s)}"
+            yield wait_s, Advice("install", text, peer)
+
+
+def _memory(job: _Job) -> Advice | None:
+    """Name the largest growth of memory, or else a task that was ended for its memory."""
+    ended = {_key(row): row for row in job.tasks if kinds.OUT_OF_MEMORY in row["error"]}
+    fate = "was ended for using more memory than its limit"
+    found = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
+    if found is not None:
+        sizes = f"from {format_size(found.from_bytes)} to {format_size(found.to_bytes)}"
+        grew = f"grew in memory {sizes} within {format_duration(found.seconds)}"
+        if found.task is None:
+            worker = f"a worker on {job.name(found.peer)}"
+            return Advice("memory", f"{worker} {grew}, over calls of {found.function}", found.peer)
+        grew += f", and {fate}" if found.task in ended else ""
+        call = job.call(found.peer, found.task, found.function)
+        return Advice("memory", f"one task {grew}: {call}", found.peer, found.task)
+    for task, row in ended.items():
+        peak = f", at {format_size(row['peak_bytes'])}" if row["peak_bytes"] else ""
+        call = job.call(row["peer"], task, row["function"])
+        return Advice("memory", f"a task {fate}{peak}: {call}", row["peer"], task)
+    return None
+
+
+def _slow_machine(job: _Job) -> Advice | None:
+    """Name the machine that is slowest at a function on which it spent much of the job's time."""
+    for slow in sorted(slow_machines(job.trace), key=lambda each: each.others_s / each.task_s):
+        if job.matters(job.total(job.profile(slow.spans))):
+            text = (
+                f"{job.name(slow.peer)} was {slow.task_s / slow.others_s:.1f} times slower than "
+                f"the other machines: its {plural(slow.tasks, 'call')} of {slow.function} took "
+                f"{_brief(slow.task_s)} each, and theirs {_brief(slow.others_s)}"
+            )
+            return Advice("slow_machine", text, slow.peer)
+    return None
+
+
+def _brief(seconds: float) -> str:
+    return format_duration(seconds) if seconds >= 1 else f"{float(f'{seconds * 1e3:.2g}'):g}ms"

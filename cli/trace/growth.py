@@ -1,0 +1,89 @@
+"""Finds the tasks and workers in a job's trace whose memory kept growing.
+
+Each machine regularly records the memory of its largest busy worker. That series is cut wherever it
+falls, and each piece is searched for a *rise*. Using much memory is healthy, and so is loading data
+and then working on it. A rise therefore counts only if it passes through many levels, and lasts for
+a good share of the task, or of the piece if it spans many tasks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from statistics import median
+from typing import Final, NamedTuple
+
+from cli.trace.reading import JobTrace, PlacedLane
+from grid.protocol.reports.trace import MEMORY, TASKS, Span
+
+GAIN_MIN_BYTES: Final = 100 << 20
+RATIO_MIN: Final = 2.0
+"""Memory must grow by `GAIN_MIN_BYTES`, and by this factor."""
+FALL_RATIO: Final = 0.75
+"""A piece ends when the memory falls below this share of its last value."""
+LEVELS_MIN: Final = 6
+"""A rise must be seen in this many tenths of its height. A few large allocations are not."""
+
+
+class Growth(NamedTuple):
+    """A rise of one worker's memory."""
+
+    peer: str
+    function: str
+    task: tuple[int, int] | None
+    """The stage and index of the task that grew, or None if the worker grew from task to task."""
+    from_bytes: int
+    to_bytes: int
+    seconds: float
+
+
+def growths(trace: JobTrace, share_min: float) -> Iterator[Growth]:
+    """Yield the rises that last for at least `share_min` of their task or piece."""
+    usual: dict[str, float] = {}
+    for lane in trace.lanes:
+        for piece in _pieces(lane):
+            if (found := _rise(lane, piece, share_min)) is None:
+                continue
+            if found.task is not None and found.seconds < share_min * trace.seconds:
+                # Many functions build up their result and then free it, in each of their tasks.
+                if found.function not in usual:
+                    usual[found.function] = _usual_peak(trace, found.function)
+                if found.to_bytes < RATIO_MIN * usual[found.function]:
+                    continue
+            yield found
+
+
+def _pieces(lane: PlacedLane) -> list[list[Span]]:
+    pieces: list[list[Span]] = []
+    for span in lane.lane.spans:
+        if span.kind == MEMORY:
+            if not pieces or span.size < FALL_RATIO * pieces[-1][-1].size:
+                pieces.append([])
+            pieces[-1].append(span)
+    return pieces
+
+
+def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | None:
+    low, high = min(span.size for span in piece), max(span.size for span in piece)
+    if high - low < GAIN_MIN_BYTES or high < RATIO_MIN * low:
+        return None
+    tenths = [min(9, 10 * (span.size - low) // (high - low)) for span in piece]
+    end = tenths.index(9)
+    start = max((at for at in range(end) if tenths[at] == 0), default=0)
+    if len(set(tenths[start : end + 1])) < LEVELS_MIN:
+        return None
+    top = piece[end]
+    own = [span for span in piece if (span.stage, span.first) == (top.stage, top.first)]
+    is_one_task = own[0].size - low < (high - low) / 2
+    whole = own if is_one_task else piece
+    if top.end_us - piece[start].start_us < share_min * (whole[-1].end_us - whole[0].start_us):
+        return None
+    peak = max(whole, key=lambda span: span.size)
+    task = (top.stage, top.first) if is_one_task else None
+    seconds = (peak.end_us - whole[0].start_us) / 1e6
+    return Growth(lane.peer, lane.function_of(top), task, low, peak.size, seconds)
+
+
+def _usual_peak(trace: JobTrace, function: str) -> float:
+    """Return the median peak memory of a function's finished tasks, or 0 if there are few."""
+    peaks = [span.size for lane, span in trace.spans(TASKS) if lane.function_of(span) == function]
+    return median(peaks) if len(peaks) > 2 else 0
