@@ -24,6 +24,7 @@ from cli.errors import UsageError
 from cli.options import Debug, Json
 from cli.peer_process import background, foreground
 from cli.peer_process.join_options import (
+    check_metrics_port,
     checked_address,
     checked_advertised,
     checked_code,
@@ -32,6 +33,7 @@ from cli.peer_process.join_options import (
     checked_invite,
     checked_keep,
     checked_memory,
+    checked_metrics,
     checked_name,
     checked_relay_rate,
     checked_shares,
@@ -105,6 +107,16 @@ def join(
         typer.Option(
             metavar="SIZE",
             help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
+        ),
+    ] = None,
+    metrics: Annotated[
+        str | None,
+        typer.Option(
+            metavar="HOST:PORT",
+            help=(
+                "Serve Prometheus metrics, without authentication, e.g. at 127.0.0.1:9743 "
+                "(default: off)."
+            ),
         ),
     ] = None,
     slots: Annotated[
@@ -267,6 +279,7 @@ def join(
         advertised=checked_advertised(advertise) if advertise else None,
         relay=relay,
         relay_bytes_per_s=checked_relay_rate(relay_rate),
+        metrics=checked_metrics(metrics),
         slots=slots,
         cores=cores,
         processes=processes,
@@ -289,6 +302,7 @@ def join(
         throwaway=throwaway,
     )
     place = open_migrated(home)
+    check_metrics_port(place, options.metrics)
     if (via or wait) and not (invite or place.joined):
         typed = f"--via {via[0]}" if via else "--wait"
         raise UsageError(

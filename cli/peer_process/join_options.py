@@ -15,12 +15,14 @@ from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
 from grid.peer.home import (
     ConfigError,
+    Home,
     JoinOptions,
     parse_address,
     parse_advertised,
     parse_duration,
     parse_size,
 )
+from grid.peer.metrics_option import OFF, open_listener, parse_metrics
 from grid.peer.rest.times import parse_end, parse_hours
 from grid.platform.capacity import physical_bytes
 from grid.transport.codes.code import MistypedCode, ShortCode, resembles_code
@@ -67,6 +69,31 @@ def checked_address(text: str | None) -> str | None:
     if text is not None:
         parse_address(text)
     return text
+
+
+def checked_metrics(text: str | None) -> str | None:
+    if text is None:
+        return None
+    if text.strip().lower() in ("", OFF):
+        return OFF
+    parse_metrics(text)
+    return text.strip()
+
+
+def check_metrics_port(home: Home, address: str | None) -> None:
+    """Raise ConfigError if a typed `--metrics` can't be served, before an invite is spent."""
+    if address is None or address == OFF:
+        return
+    import trio
+
+    from dht.network import RealNetwork
+
+    async def open_and_close() -> None:
+        await (await open_listener(address, RealNetwork())).aclose()
+
+    # If this home's own peer has the port, the lock gives the better message.
+    with home.lock():
+        trio.run(open_and_close)
 
 
 def checked_advertised(texts: list[str]) -> tuple[str, ...]:
@@ -178,6 +205,7 @@ def as_arguments(options: JoinOptions) -> list[str]:
     """
     values = {
         "--listen": options.listen,
+        "--metrics": options.metrics,
         "--slots": options.slots,
         "--gpus": options.gpus,
         "--name": options.name,

@@ -25,6 +25,7 @@ from typing import Any
 from cli.display.console import console
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
+from grid.peer.metrics_option import metrics_note
 from grid.platform import loader, proxies
 from grid.platform.host import machine_id
 from grid.storage.blobs.disk import RealDisk, replace_file
@@ -166,6 +167,7 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
         )
     ready = _ready(home, unit, options.trust)
     notes = [port_note(home.settle(options, save=False), home.last_port)]
+    notes.append(metrics_note(ready["metrics"]))
     if options.wait and not _has_company(home, COMPANY_S):
         notes.append(ALONE_NOTE)
     return ready | {"note": "\n".join(filter(None, notes))}
@@ -189,13 +191,14 @@ def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
     while time.monotonic() < deadline:
         with contextlib.suppress(NoPeer), Client.open(home.path) as client:
             warning = client.call("trust", peers=trust)["warning"]
-            own = client.call("status")["peers"][0]
+            status = client.call("status")
+            own = status["peers"][0]
             invite = ""
             # The error is ignored, because this machine's role might not permit creating invites.
             with contextlib.suppress(ControlError):
                 invite = client.call("invite")["invite"]
             ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}
-            return ready | {"invite": invite, "warning": warning}
+            return ready | {"invite": invite, "warning": warning, "metrics": status["metrics"]}
         time.sleep(POLL_S)
     raise ControlError(
         "peer-failed", "the service did not start", f"see: journalctl --user -u {unit.name}"

@@ -165,6 +165,8 @@ class JoinOptions:
     """True if `Home.settle` chose `listen`. The peer may then use another port if it is taken."""
     advertised: tuple[str, ...] | None = None
     """Further addresses at which other peers reach this one, each as HOST or HOST:PORT."""
+    metrics: str | None = None
+    """The address at which the peer serves metrics to Prometheus, as HOST:PORT, or "off"."""
     slots: int | None = None
     memory_bytes: int | None = None
     scratch_bytes: int | None = None
@@ -227,6 +229,7 @@ SAVED = (
     "relay_bytes_per_s",
     "when_idle",
     "hours",
+    "metrics",
 )
 """The options that a home remembers, so that a plain `grid join` starts the same peer again."""
 

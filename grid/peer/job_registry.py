@@ -23,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice
 from pathlib import Path
@@ -149,6 +150,8 @@ class JobRegistry:
         self.led: dict[JobId, JobRun] = {}
         self.hosted: dict[JobId, HostedJob] = {}
         self.archived = Archive(folder, me, pin, unpin)
+        self.ended_here: Counter[str] = Counter()
+        """The number of jobs that have ended while this peer led them, by their final state."""
         self.closed = trio.lowlevel.ParkingLot()
         """Coroutines wait here for `is_open` to become false for some job."""
         self.on_archived: Callable[[JobId], object] = lambda job: None
@@ -327,10 +330,11 @@ class JobRegistry:
         self.archived.add(new)
         return new
 
-    def ended(self, run: JobRun) -> None:
-        """Archive a job that was led here and has its outcome."""
+    def ended(self, run: JobRun, shown: dict[str, Any] | None = None) -> None:
+        """Archive a job that was led here and has its outcome. `shown` is as for `archive`."""
         assert run.output.outcome is not None
-        self.archive(run.job, run.spec, run.output.outcome, run.describe())
+        self.ended_here[run.output.outcome.state] += 1
+        self.archive(run.job, run.spec, run.output.outcome, shown or run.describe())
 
     # ---- looking jobs up ----
 

@@ -73,6 +73,7 @@ from grid.peer.members.newcomers import Newcomers
 from grid.peer.members.presence import Presence
 from grid.peer.members.profile import Profile
 from grid.peer.members.releases import Releases
+from grid.peer.metrics_option import OFF, metrics_note
 from grid.peer.migration import migrate
 from grid.peer.network import locations
 from grid.peer.network.checkup import Checkup
@@ -639,6 +640,16 @@ class Peer:
             with trio.move_on_after(BOOTSTRAP_S):
                 await node.ready.wait()
             await trust.add(self._options.trust, on_grid.names)
+        if (address := self._options.metrics) and address != OFF:
+            from grid.peer.watching.metrics.collector import PeerCollector
+            from grid.peer.watching.metrics.endpoint import Endpoint
+
+            holdings = self.files.node.holdings
+            collector = PeerCollector(
+                services.slots, jobs, mesh, holdings, manners, on_grid.refused
+            )
+            endpoint = Endpoint(self._profile.metrics, collector.render)
+            await nursery.start(endpoint.run, address, self._network)
 
     # ---- while it runs ----
 
@@ -649,6 +660,7 @@ class Peer:
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         notes = [port_note(self._options, self._profile.listening[1])]
+        notes.append(metrics_note(self._profile.metrics))
         if reason := self.services.slots.rests_because:
             notes.append(f"This machine runs no tasks at the moment: {reason}")
         if self._options.wait:
@@ -669,6 +681,7 @@ class Peer:
                 "grid": membership.grid.hex(),
                 "peer": self.identity.id.hex(),
                 "address": self._profile.address,
+                "metrics": self._profile.metrics,
                 "invite": invite,
                 "warning": self._profile.trust.warning,
                 "alone": alone,

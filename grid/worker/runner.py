@@ -80,7 +80,7 @@ class TaskRunner:
         self.closed = False
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
-        self.tracer = WorkerTracer(self.store)
+        self.tracer = WorkerTracer(self.store, slots.totals)
         self.supervisor = WorkerSupervisor(self, processes, nursery, requests)
         self.workers = self.supervisor.workers
         self._nursery = nursery

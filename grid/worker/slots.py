@@ -37,10 +37,10 @@ from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.sharing.meter import Meter
 from grid.worker.sharing.turns import Demand, Party, Turns
+from grid.worker.tracing import TaskTotals, WorkerTracer
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import WorkerPool
-    from grid.worker.tracing import WorkerTracer
     from grid.worker.worker_handle import WorkerHandle
 
 P = ParamSpec("P")
@@ -102,6 +102,7 @@ class Slots:
         self.memory_bytes = memory_bytes
         self.gpus = Gpus(gpus)
         self.meter = Meter()
+        self.totals = TaskTotals()
         self.was_resized = False
         """True once the offer has changed, so that it may not cover the tasks that wait here."""
         self._is_shrinking = False

@@ -40,12 +40,27 @@ class _Seen:
     """The slow tasks that have ended but are not reported yet, by index."""
 
 
+@dataclass(slots=True)
+class TaskTotals:
+    """The runs of tasks that have ended on this machine, over all jobs. The numbers only grow."""
+
+    finished: int = 0
+    failed: int = 0
+    elapsed_us: int = 0
+
+    def add(self, finished: int, failed: int, elapsed_us: int) -> None:
+        self.finished += finished
+        self.failed += failed
+        self.elapsed_us += elapsed_us
+
+
 class WorkerTracer:
     """The recorder of one job's workers on this machine."""
 
-    def __init__(self, store: SegmentStore) -> None:
+    def __init__(self, store: SegmentStore, totals: TaskTotals) -> None:
         self.lane = LaneRecorder(time.time)
         self._store = store
+        self._totals = totals
         self._seen: dict[WorkerHandle, _Seen] = {}
         self._measured_us = 0
 
@@ -94,6 +109,7 @@ class WorkerTracer:
             if span.count == 1 or not task.peak_bytes:
                 task.peak_bytes = peak_bytes
             lane.add_task(task)
+        self._totals.add(span.count - span.failed, span.failed, elapsed_us)
         lane.add(span)
         seen.peak_bytes = 0
 
@@ -103,6 +119,7 @@ class WorkerTracer:
         del self._seen[worker]
         if task is None:
             return
+        self._totals.add(0, death is not None, task.elapsed_us)
         span = self.lane.span_of(task, trace.STOPPED)
         if death is not None:
             task.state, task.error, span.failed = trace.RAISED, headline(death), 1

@@ -21,6 +21,7 @@ from grid.peer.control import Call, Handler
 from grid.peer.members.inventory import Inventory, status_keys
 from grid.peer.members.profile import read_info, row
 from grid.peer.members.releases import Releases, read_any_info, update_checks
+from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals
 from grid.peer.policy.shares import shares_in_environment
 from grid.protocol.codec import CodecError
@@ -174,6 +175,7 @@ class GridCommands:
             "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
             "alone": self.solitude.why(),
             "refused": self.refused(),
+            "metrics": self.profile.metrics,
             "updates": updates,
             "news": [
                 {"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news
@@ -262,6 +264,7 @@ class GridCommands:
                 *self.profile.trust.checks(shares),
                 *gpus,
                 refusals.check(self.refused()),
+                *metrics_checks(self.profile.metrics),
                 *update_checks(outdated),
             ]
         }

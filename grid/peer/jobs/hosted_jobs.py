@@ -614,7 +614,5 @@ class HostedJobs:
             self.jobs.led.pop(job, None)
             self.run_changed.unpark_all()
             if run.output.outcome is not None:
-                self.jobs.archive(
-                    job, replica.spec, run.output.outcome, held.shown or run.describe()
-                )
+                self.jobs.ended(run, held.shown)
             self.helper.resume(job)

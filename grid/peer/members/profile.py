@@ -23,6 +23,7 @@ from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
+from grid.peer.metrics_option import MetricsStatus
 from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, features
 from grid.protocol.job import FINAL
@@ -60,6 +61,7 @@ class Profile:
     """A function that returns the addresses from which members see this machine through a NAT."""
     leaving: bool = False
     idle_because: Callable[[], str] = field(default=lambda: "")
+    metrics: MetricsStatus = field(default_factory=lambda: MetricsStatus(address="", problem=""))
 
     @property
     def name(self) -> str:

@@ -83,6 +83,11 @@ class Manners:
         if self._departure is not None:
             self._overseer.start_soon(depart, self._departure)
 
+    @property
+    def is_paused(self) -> bool:
+        """True while `grid pause` is in effect."""
+        return self._reasons.pause is not None
+
     async def _watch(self) -> None:
         while True:
             polls = self._reasons.can_change or self._departure or self.neighbours.states

@@ -1,4 +1,5 @@
 """Tells users what jobs and machines are doing. Nothing here affects how a job runs.
 
+- `metrics/` serves this machine's metrics to Prometheus.
 - `traces.py` collects and stores the record of what each machine did for a job.
 """
