@@ -17,7 +17,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from cli.display.console import Console, is_terminal
-from cli.display.text import Line, bar, format_duration, format_rate, one_line, plural
+from cli.display.text import Line, bar, format_duration, one_line, plural
+from grid.ipc.phrases import progress_words
 
 REDRAW_INTERVAL_S = 0.1
 LINE_INTERVAL_S = 10.0
@@ -132,18 +133,14 @@ class Progress:
         elapsed_s = now_s - started_s
         where = [f"on {plural(self._machines, 'machine')}"] * bool(self._machines)
         name = f"{stage.get('name') or 'tasks'}"
-        if len(self._began) > 1:
-            name = f"{stage['index']} {name}"
+        if sum(each.get("name") == stage.get("name") for each in self._stages) > 1:
+            name += f" (stage {stage['index']})"
         failures = [(f"  {failed:,} failed", "red")] if failed else []
         if _complete(stage):
             words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
             return [("  ".join(words), "dim"), *failures]
         rate = (done - before) / elapsed_s if elapsed_s > 0.2 else 0.0
-        words = [f"{done:,}/{total:,}" if total is not None else f"{done:,}"]
-        if rate:
-            words.append(f"{format_rate(rate)}/s")
-            if total and not stage.get("open"):
-                words.append(f"{format_duration((total - done) / rate)} left")
+        words = progress_words(done, total, rate, is_open=bool(stage.get("open")))
         return [
             (f"{name}  ", ""),
             (bar(done, total or 0, BAR_CHARS), "cyan"),

@@ -17,6 +17,11 @@ from typing import TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
+from grid.ipc.phrases import EMPTY as EMPTY
+from grid.ipc.phrases import bar as bar
+from grid.ipc.phrases import format_duration as format_duration
+from grid.ipc.phrases import format_rate as format_rate
+from grid.ipc.phrases import plural as plural
 from grid.ipc.phrases import series
 
 Cell: TypeAlias = tuple[str, str]
@@ -30,7 +35,6 @@ CELL_CHARS_MAX = 2_000
 """The maximum width of a column, which is enough for a path. Without a limit, one huge name from
 another machine would make every row of the table huge.
 """
-FULL, EMPTY = "█", "░"
 _WORDS = re.compile(r"( *)((?:^|(?<=[: ] ))grid .*|[^ ]+)")
 _ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])")
 
@@ -139,18 +143,6 @@ def _padded(text: str, room: int) -> str:
     )
 
 
-def bar(part: float, whole: float, width: int) -> str:
-    """Return a progress bar for `part` out of `whole`.
-
-    Partial progress is never rounded to a completely empty or completely full bar.
-    """
-    filled = round(part / whole * width) if whole > 0 else 0
-    if 0 < part < whole:
-        filled = min(max(filled, 1), width - 1)
-    filled = min(max(filled, 0), width)
-    return FULL * filled + EMPTY * (width - filled)
-
-
 def short(id_: str) -> str:
     """Return the abbreviated form of an id that is shown to users."""
     return clean(id_[:SHORT_ID_CHARS])
@@ -159,28 +151,6 @@ def short(id_: str) -> str:
 def listed(words: Sequence[str], most: int = 3) -> str:
     """Join words for a sentence, as in "a", "a and b" or "a, b and 7 more"."""
     return series(words, most - 1 if len(words) > most else None)
-
-
-def plural(count: int, word: str) -> str:
-    """Format a count with its noun, as in "1 task" or "4,000 tasks"."""
-    return f"{count:,} {word}{'s' * (count != 1)}"
-
-
-def format_duration(duration_s: float) -> str:
-    """Format a duration, as in "0.4s", "12s", "3m 05s", "2h 07m" or "4d 3h".
-
-    A duration below ten seconds has one decimal, unless it is given as an int.
-    """
-    if duration_s < 10 and not isinstance(duration_s, int):
-        return f"{max(duration_s, 0):.1f}s"
-    whole = int(duration_s)
-    if whole < 60:
-        return f"{whole}s"
-    if whole < 3600:
-        return f"{whole // 60}m {whole % 60:02}s"
-    if whole < 86400:
-        return f"{whole // 3600}h {whole % 3600 // 60:02}m"
-    return f"{whole // 86400}d {whole % 86400 // 3600}h"
 
 
 def format_age(unix_s: float | None) -> str:
@@ -203,11 +173,6 @@ def format_size(size: float) -> str:
             return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
         size /= 1024
     return f"{size:.1f} TiB"
-
-
-def format_rate(per_s: float) -> str:
-    """Format a rate without its unit, as in "0.4", "12" or "1,500"."""
-    return f"{per_s:.1f}" if per_s < 10 else f"{per_s:,.0f}"
 
 
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:

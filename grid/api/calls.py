@@ -35,7 +35,7 @@ from grid.api.session import process_state
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
-from grid.api.stages import feed
+from grid.api.stages import feed, progress
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
@@ -278,6 +278,7 @@ class Options:
             session, function, iterables, name, ordered, self._tagged(), kind, return_exceptions
         )
         feed.start(stage, iterables)
+        progress.watch(stage)
         return stage
 
 

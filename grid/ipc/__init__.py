@@ -25,7 +25,7 @@ Formats:
 Other shared code:
 
 - `errors.py` has the base class of errors that are reported to users.
-- `phrases.py` joins names for a message, as in "a, b and c".
+- `phrases.py` words lists, numbers and progress for a message, as in "a, b and c".
 - `secrets.py` lists the secrets that are stored on this machine.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
 """

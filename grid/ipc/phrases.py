@@ -1,8 +1,10 @@
-"""Joins names into a phrase for a message to the user."""
+"""Words lists, numbers and progress for the user, alike on a terminal and in a notebook."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+
+FULL, EMPTY = "█", "░"
 
 
 def series(words: Iterable[str], most: int | None = None, conjunction: str = "and") -> str:
@@ -16,3 +18,57 @@ def series(words: Iterable[str], most: int | None = None, conjunction: str = "an
     if len(items) < 2:
         return "".join(items)
     return f"{', '.join(items[:-1])} {conjunction} {items[-1]}"
+
+
+def bar(part: float, whole: float, width: int) -> str:
+    """Return a progress bar for `part` out of `whole`.
+
+    Partial progress is never rounded to a completely empty or completely full bar.
+    """
+    filled = round(part / whole * width) if whole > 0 else 0
+    if 0 < part < whole:
+        filled = min(max(filled, 1), width - 1)
+    filled = min(max(filled, 0), width)
+    return FULL * filled + EMPTY * (width - filled)
+
+
+def plural(count: int, word: str) -> str:
+    """Format a count with its noun, as in "1 task" or "4,000 tasks"."""
+    return f"{count:,} {word}{'s' * (count != 1)}"
+
+
+def format_duration(duration_s: float) -> str:
+    """Format a duration, as in "0.4s", "12s", "3m 05s", "2h 07m" or "4d 3h".
+
+    A duration below ten seconds has one decimal, unless it is given as an int.
+    """
+    if duration_s < 10 and not isinstance(duration_s, int):
+        return f"{max(duration_s, 0):.1f}s"
+    whole = int(duration_s)
+    if whole < 60:
+        return f"{whole}s"
+    if whole < 3600:
+        return f"{whole // 60}m {whole % 60:02}s"
+    if whole < 86400:
+        return f"{whole // 3600}h {whole % 3600 // 60:02}m"
+    return f"{whole // 86400}d {whole % 86400 // 3600}h"
+
+
+def format_rate(per_s: float) -> str:
+    """Format a rate without its unit, as in "0.4", "12" or "1,500"."""
+    return f"{per_s:.1f}" if per_s < 10 else f"{per_s:,.0f}"
+
+
+def progress_words(
+    done: int, total: int | None, per_s: float = 0.0, *, is_open: bool = False
+) -> list[str]:
+    """Return the words beside a progress bar, such as "30/90", "12/s" and "5.0s left".
+
+    `is_open` means that the total may still grow, so that the remaining time is unknown.
+    """
+    words = [f"{done:,}/{total:,}" if total is not None else f"{done:,}"]
+    if per_s:
+        words.append(f"{format_rate(per_s)}/s")
+        if total and not is_open:
+            words.append(f"{format_duration((total - done) / per_s)} left")
+    return words

@@ -228,6 +228,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The environment variables that assign GPUs. They override `env` and a task's caller."""
     models: str = ""
     """The folder with the job's Hugging Face cache, or "" if no model travels with the job."""
+    counts_ended: bool = False
+    """True if the peer answers `CountEnded`. An earlier release would end the job instead."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -665,6 +667,16 @@ class CountSlots(FromChild, tag=39, frozen=True):
     """Asks how many tasks the reachable peers can run at once. `Reply.text` is that number."""
 
     id: int
+
+
+class CountEnded(FromChild, tag=70, frozen=True):
+    """Asks how many tasks of one of the child's stages have ended, for a progress bar.
+
+    `Reply.text` is the number of successes, a space, and the number of failures.
+    """
+
+    id: int
+    stage: int
 
 
 class Need(FromChild, tag=61, frozen=True):

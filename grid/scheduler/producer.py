@@ -110,6 +110,11 @@ class Producer:
                 self._scheduler.cancel(index, lo, hi, record=True)
                 if self._replayer is not None:
                     self._replayer.strike(index, lo, hi)
+            case wire.CountEnded(number, stage) if self._lacks(stage):
+                self._post(wire.Reply(number, error=f"stage {stage} is not open"), b"")
+            case wire.CountEnded(number, stage):
+                state = self._stage(stage)
+                self._post(wire.Reply(number, text=f"{state.done} {state.failed}"), b"")
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post, self._nested)
             case wire.Same(number, ranges) if not self._nested:

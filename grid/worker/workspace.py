@@ -283,7 +283,8 @@ async def open_workspace(
         if sandbox_spec is not None:
             sandbox_spec = replace(sandbox_spec, gpu=all_see_gpus)
         await _inputs(spec, services, data, folder, leads)
-        variables = environment.variables()
+        # Nobody watches a notebook that a job executes, so it gets no progress bars.
+        variables = environment.variables() | {"GRID_PROGRESS": "0"}
         if sandbox_spec is not None:
             variables = sandbox_spec.sandbox.variables(variables, environment.python)
         if spec.options.network:
@@ -318,6 +319,7 @@ async def open_workspace(
             home=str(services.jobs.parent),
             loans_folder=str(loans.folder) if loans else "",
             models=str(models or ""),
+            counts_ended=True,
         )
         # The limits may have changed while the job's packages were being installed.
         sandbox_spec = sandbox_spec and replace(sandbox_spec, limits=services.limits)

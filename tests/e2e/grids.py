@@ -27,7 +27,7 @@ NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.p
 """The first line for a script that connects to several peers. It hides this environment's packages,
 because the peers would otherwise install all of them.
 """
-PROGRESS = re.compile(r"^(\d+ )?\w+ +(\d+ tasks? +in |[█░]).*\n", re.MULTILINE)
+PROGRESS = re.compile(r"^\w+( \(stage \d+\))? +(\d+ tasks? +in |[█░]).*\n", re.MULTILINE)
 """Matches the lines that `grid submit` prints only if a stage (such as one `grid.map`) is slow."""
 
 

@@ -54,6 +54,7 @@ def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
     rest = 0
     if all(source is not None for source in sources):
         sequences: list[Sequence[Any]] = [source for source in sources if source is not None]
+        stage.expected = min(map(len, sequences))
         try:
             rest = _feed_sequences(stage, sequences, 0, time.monotonic() + CALLER_S)
         except GridError:

@@ -105,6 +105,8 @@ class MapStage(Stage):
         """
         self.waits_for_input = False
         """True while the feeder reads from an iterator, which may block before its next item."""
+        self.expected: int | None = None
+        """The length of the input, if it is known before all items have been added."""
         self.delivered = 0
         """The number of results that the caller has taken."""
         self.run: list[Any] = []
@@ -123,6 +125,7 @@ class MapStage(Stage):
         self._unwanted = False
         """True once the caller has closed the iterator. The next `flush` cancels the stage."""
         self._failed = 0
+        self._failures_arrived = 0
         self._has_files = False
         self._files_arrived = False
         """True if `absorb` has already written the files that came with the results."""
@@ -265,6 +268,7 @@ class MapStage(Stage):
             else:
                 self._ready.append(arrived)
             self._settled += arrived.tasks
+            self._failures_arrived += arrived.error is not None
             credit = self._absorbing or self._discarding
             self._check_over()
             self.changed.notify_all()
@@ -340,6 +344,17 @@ class MapStage(Stage):
         Waiting results don't count once the caller has closed the iterator.
         """
         return not self.over or (bool(self._ready) and not self._unwanted)
+
+    @property
+    def has_ended(self) -> bool:
+        """True if no more results will arrive, or the caller has closed the iterator."""
+        return self.over or self._unwanted
+
+    @property
+    def arrivals(self) -> tuple[int, int]:
+        """The numbers of results and of errors that have arrived."""
+        with self.changed:
+            return self._settled - self._failures_arrived, self._failures_arrived
 
     def results(self, deadline: float | None = None) -> Results:
         """Return the iterator of the results.
