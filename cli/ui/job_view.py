@@ -11,7 +11,10 @@ from typing import Any, Final
 import msgspec
 
 from cli.display.text import short
+from cli.trace.advice import SHARE_MIN, advice
+from cli.trace.growth import growths
 from cli.trace.reading import STALE_S, JobTrace, PlacedLane
+from cli.trace.speeds import slow_machines
 from grid.protocol.reports.trace import DONE
 
 TASKS_MAX: Final = 100
@@ -20,30 +23,34 @@ TASKS_MAX: Final = 100
 
 def job_view(trace: JobTrace) -> dict[str, Any]:
     """Return all that the page shows about a job, apart from its output and its files."""
-    names = trace.names
+    names, found = trace.names, advice(trace)
     by_state: dict[str, list[dict[str, Any]]] = {}
     for task in trace.tasks():
         by_state.setdefault(task["state"], []).append(task)
     by_state.get(DONE, []).sort(key=lambda task: -task["seconds"])
     return {
         "job": trace.job,
-        "advice": "",
+        "advice": found.text if found else "",
         "missing": trace.missing_text(),
         "seconds": trace.seconds,
         "stale_s": STALE_S,
+        "growths": [each._asdict() for each in growths(trace, SHARE_MIN)],
+        "slow_machines": [
+            {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
+            for each in slow_machines(trace)
+        ],
         "lanes": [_lane(each, names) for each in trace.lanes],
         "tasks": [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]],
     }
 
 
 def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, Any]:
-    peers = [peer.hex() for peer in placed.lane.peers]
     return {
         "peer": placed.peer,
         "name": names.get(placed.peer) or short(placed.peer),
         "offset_s": placed.offset_s,
         "until_s": placed.until_s,
-        "peers": [{"id": peer, "name": names.get(peer) or short(peer)} for peer in peers],
+        "peers": [names.get(peer.hex()) or short(peer.hex()) for peer in placed.lane.peers],
         # These structs become arrays, with their fields in the order of `reports/trace.py`.
         "functions": msgspec.to_builtins(placed.lane.functions),
         "spans": msgspec.to_builtins(placed.lane.spans),

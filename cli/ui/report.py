@@ -31,6 +31,7 @@ def report_html(view: dict[str, Any], output: dict[str, Any], files: dict[str, A
         return f"<{tag}>{text}</{tag}>"
 
     page = _STYLE_OR_SCRIPT.sub(inline, (_PAGE / "index.html").read_text("utf-8"))
+    page = page.replace('<link rel="icon" href="icon.svg">\n', "")
     allowed = "; ".join(f"{tag}-src {' '.join(found)}" for tag, found in hashes.items())
     policy = f"default-src 'none'; base-uri 'none'; form-action 'none'; {allowed}"
     # Without a "<", no text of a user can end the element or begin a comment in it.

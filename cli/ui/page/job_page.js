@@ -50,7 +50,7 @@ function jobBody({ view, output, files }, isReport) {
 }
 
 function taskTable(tasks) {
-  return table(tasks, (task) => `${task.stage}:${task.index} ${task.peer}`, {
+  return table(tasks, (task) => `${taskId(task)} ${task.peer}`, {
     Task: (task) => taskName(task.function, task.stage, task.index),
     Arguments: (task) => task.arguments && h("code", task.arguments),
     Machine: (task) => task.machine,
@@ -64,17 +64,16 @@ function taskTable(tasks) {
 function failures(job, runs) {
   // An ended job has whole tracebacks, even if its leader recorded no trace.
   const tracebacks = new Map(Object.entries(job.errors ?? {}));
-  const idOf = (task) => `${task.stage}:${task.index}`;
   const final = runs.filter((task) => task.state === "failed");
   for (const [id, error] of tracebacks) {
     const [stage, index] = id.split(":");
-    if (!final.some((task) => idOf(task) === id)) final.push({ stage, index, error, state: "failed" });
+    if (!final.some((task) => taskId(task) === id)) final.push({ stage, index, error, state: "failed" });
   }
   return [...final, ...runs.filter((task) => task.state !== "failed")].map((task, position) => {
-    const error = (task.state === "failed" && tracebacks.get(idOf(task))) || task.error;
+    const error = (task.state === "failed" && tracebacks.get(taskId(task))) || task.error;
     return h(
       "details",
-      { "data-key": `${idOf(task)} ${task.peer}`, ...(position === 0 && { open: "" }) },
+      { "data-key": `${taskId(task)} ${task.peer}`, ...(position === 0 && { open: "" }) },
       h(
         "summary",
         h("strong", taskName(task.function, task.stage, task.index)),

@@ -90,7 +90,7 @@ function machineBlock(trace, lane, isRoomy) {
       style: "memory",
       spans: ofKind(lane, "memory"),
       isNotable: lane.growth !== null,
-      height: lane.growth ? GROWTH_HEIGHT : isRoomy ? LABELLED_HEIGHT : quiet,
+      height: lane.growth ? GROWTH_HEIGHT : isRoomy ? QUIET_HEIGHT + 4 : quiet,
     },
   ];
   return { key: `${lane.peer} ${lane.offset}`, name: lane.name, facts: lane.facts, lane, rows };

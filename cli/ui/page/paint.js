@@ -8,9 +8,7 @@ const FONT = "12px system-ui, sans-serif";
 const BOLD_FONT = `600 ${FONT}`;
 const GUTTER = 84; // The rows' labels stand left of this position.
 const TICK_GAP_MIN = 80;
-const LABEL_WIDTH_MIN = 36;
-// All memory curves share one scale. It has a minimum, so that small workers look small.
-const MEMORY_SCALE_MIN = 256 << 20;
+const LABEL_WIDTH_MIN = 56;
 
 /** One redraw. `view` has the period `from` and `to`, `width`, `height` and the `scroll` offset. */
 class Painter {
@@ -189,7 +187,7 @@ class Painter {
 
   memory(row, spans) {
     const { growth } = row.block.lane;
-    const full = (this.layout.memoryScale ??= memoryScale(this.trace));
+    const full = this.trace.memoryScale;
     const bottom = row.y + row.height;
     const growing = new Set(growth?.spans);
     for (const span of spans) {
@@ -199,13 +197,15 @@ class Painter {
       this.box(area, x, bottom - height, width, height);
       this.box(line, x, bottom - height, width, growing.has(span) ? 2 : 1);
     }
-    if (row.height < LABELLED_HEIGHT) return;
-    this.box("rule", GUTTER, row.y, this.view.width - GUTTER, 1);
-    this.text("faint", [`scale: ${formatSize(full)}`], GUTTER + 4, row.y + 8, 120);
+    if (!growth) return;
+    for (const [y, text] of [[row.y, formatSize(full)], [bottom, "0"]]) {
+      this.box("line", GUTTER - 4, y, this.view.width, 1);
+      this.text("faint", [text], GUTTER - 8, clamp(y, row.y + 6, bottom - 4), GUTTER, FONT, "right");
+    }
     if (!spans.includes(growth?.peak)) return;
     const [x, width] = this.extent({ start: growth.spans[0].start, end: growth.peak.end });
     const size = formatSize(growth.peak.size);
-    const texts = [`${spanName(growth.peak)} grows to ${size}`, size];
+    const texts = [`${growth.task ? spanName(growth.peak) : "a worker"} grows to ${size}`, size];
     this.text("on-bar", texts, x + width - 6, bottom - 9, 0.6 * width, BOLD_FONT, "right");
   }
 
@@ -241,7 +241,7 @@ class Painter {
   bar(colour, row, span, share = 1) {
     const [x, width] = this.extent(span);
     // A gap tells neighbours apart, if they are wide enough to spare it.
-    this.box(colour, x, row.y, width > 3 ? width - 1 : width, row.height, share);
+    this.box(colour, x, row.y, width > 5 ? width - 1 : width, row.height, share);
     this.isPale = share < 0.6;
     return [x, width];
   }
@@ -296,12 +296,8 @@ function workLabels(span, isLost) {
     const each = `${formatCount(span.count)} × ${time}`;
     return [`${span.name}, ${each}`, each];
   }
+  if (span.isSpare) return [`a spare copy of ${spanName(span)}, stopped after ${time}`, "spare copy"];
   const state = isLost ? " and unfinished" : span.kind === "running" ? " so far" : "";
   const long = `${spanName(span)}, ${time}${state}`;
   return span.isNotable ? [`a single task: ${long}`, long, time] : [long, time];
-}
-
-function memoryScale(trace) {
-  const peak = largest(trace.lanes, (lane) => largest(ofKind(lane, "memory"), (span) => span.size));
-  return Math.max(peak, MEMORY_SCALE_MIN);
 }

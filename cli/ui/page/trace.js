@@ -5,21 +5,23 @@
 //
 // A lane's summary is a list of *facts*. A fact is *notable* if it may explain why the job is slow.
 // The timeline draws notable things large and in amber, and all others small and in grey.
+// Growing memory and slow machines need statistics, and so come from the code behind the advice.
 "use strict";
 
 // An activity is notable if it takes this share of the job's time, and at least this long.
 const NOTABLE_SHARE = 0.25;
 const NOTABLE_S = 1;
-// A task or a machine is notable if it takes this many times as long as the others.
+// A long task is notable if it takes this many times as long as the mean of its function.
 const SLOW_TASK_RATIO = 4;
-const SLOW_MACHINE_RATIO = 2;
-// A task's memory is notable if it doubles, and grows by this much.
-const GROWTH_BYTES = 128 << 20;
 const FUNCTION_COLOURS = 6;
+// All memory curves share one scale. It has a minimum, so that small workers look small.
+const MEMORY_SCALE_MIN = 256 << 20;
 
 const WORK = ["tasks", "running", "stopped"];
 const ofKind = (lane, ...kinds) => kinds.flatMap((kind) => lane.spans.get(kind) ?? []);
 const spanName = (span) => taskName(span.name, span.stage, span.first);
+const spanId = (span) => `${span.stage}:${span.first}`;
+const taskId = (task) => `${task.stage}:${task.index}`;
 
 function groupBy(items, keyOf) {
   const groups = new Map();
@@ -38,13 +40,17 @@ function readTrace(view) {
   trace.isLong = (seconds) => seconds >= Math.max(NOTABLE_S, NOTABLE_SHARE * trace.seconds);
   trace.lanes = view.lanes.map(readLane);
   trace.functions = sumFunctions(trace.lanes);
+  const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
+  trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
+  markSpares(trace);
   // The lanes of a running job arrive at different times, so each may lag a little.
   const lag = trace.isLive ? view.stale_s : 0;
   for (const lane of trace.lanes) {
     lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
     lane.sent = transferred(trace, ofKind(lane, "upload"));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
-    lane.growth = growthOf(lane);
+    lane.growth = growthOf(lane, view.growths);
+    lane.slowness = view.slow_machines.find((each) => each.peer === lane.peer);
     lane.facts = [...workFacts(trace, lane), ...resourceFacts(trace, lane)].filter(Boolean);
   }
   return trace;
@@ -85,6 +91,14 @@ function sumFunctions(lanes) {
   return new Map(functions.map((each) => [each.name, each]));
 }
 
+/** An idle machine repeats a slow task of another. Mark the copies that have lost that race. */
+function markSpares(trace) {
+  const done = new Set(trace.tasks.filter((task) => task.state === "done").map(taskId));
+  for (const span of trace.lanes.flatMap((lane) => ofKind(lane, "stopped"))) {
+    span.isSpare = !span.failed && done.has(spanId(span));
+  }
+}
+
 /** Return the time in which at least one of the spans was active. */
 function activeTime(spans) {
   let [covered, reached] = [0, 0];
@@ -106,42 +120,39 @@ function transferText(size, seconds) {
   return `${formatSize(size)} at ${formatRate(size / Math.max(seconds, 1e-6))}`;
 }
 
-/** Return the largest notable growth of one task's memory as {from, peak, spans}, or null. */
-function growthOf(lane) {
-  let found = null;
-  for (const spans of groupBy(ofKind(lane, "memory"), spanName).values()) {
-    const peak = spans.reduce((most, span) => (span.size > most.size ? span : most));
-    const from = spans[0].size;
-    const isNotable = peak.size - from >= Math.max(GROWTH_BYTES, from);
-    // A task that takes its memory at once and keeps it is large, but it does not grow.
-    const isGradual = spans.some(({ size }) => size > 1.2 * from && size < 0.8 * peak.size);
-    if (isNotable && isGradual && peak.size > (found?.peak.size ?? 0)) found = { from, peak, spans };
-  }
-  return found;
+/** Return the lane's largest rise of memory, with its spans and its peak among them, or null. */
+function growthOf(lane, growths) {
+  const own = growths.filter((each) => each.peer === lane.peer);
+  const [growth] = own.sort((a, b) => b.to_bytes - a.to_bytes);
+  if (!growth) return null;
+  const isPart = (span) => !growth.task || growth.task.join(":") === spanId(span);
+  const spans = ofKind(lane, "memory").filter(isPart);
+  const peak = spans.find((span) => span.size === growth.to_bytes);
+  return peak ? { ...growth, spans, peak } : null;
 }
 
 /** Return the facts about a lane's tasks, and mark the span of a notably slow task. */
 function workFacts(trace, lane) {
-  const single = ofKind(lane, ...WORK).filter((span) => span.count <= 1 && trace.isLong(span.busy));
-  const [slow] = single.sort((a, b) => b.busy - a.busy).filter((span) => isSlow(trace, span));
-  if (slow) slow.isNotable = true;
-  // One slow task must not make its whole machine look slow.
-  const without = (each) => {
-    const isPart = slow?.kind === "tasks" && slow.name === each.name;
-    return isPart ? { ...each, tasks: each.tasks - 1, busy: each.busy - slow.busy } : each;
-  };
-  const usual = lane.functions.map(without);
-  const [tasks, busy] = [sum(usual, (each) => each.tasks), sum(usual, (each) => each.busy)];
-  const ratio = slowdown(trace, lane, usual);
-  const isSlowMachine = tasks >= 2 && ratio >= SLOW_MACHINE_RATIO && trace.isLong(busy);
-  const pace = `${formatDuration(busy / tasks)} per task`;
-  const failed = sum(ofKind(lane, ...WORK), (span) => span.failed);
-  const verb = slow?.kind === "tasks" ? "took" : "has run for";
+  const { slowness, growth } = lane;
+  const work = ofKind(lane, ...WORK);
+  const long = work.filter((span) => span.count <= 1 && !span.isSpare && trace.isLong(span.busy));
+  const slow = long.sort((a, b) => b.busy - a.busy).find((span) => isSlow(trace, span));
+  // A slow machine or growing memory is the better explanation for a slow task.
+  if (slow) slow.isNotable = !slowness && !growth;
+  // One slow task must not make its whole machine look slow, so the mean is taken without it.
+  const ended = slow?.kind === "tasks" ? [slow] : [];
+  const tasks = sum(lane.functions, (each) => each.tasks);
+  const busy = sum(lane.functions, (each) => each.busy) - sum(ended, (span) => span.busy);
+  const failed = sum(work, (span) => span.failed);
+  const pace = slowness
+    ? `${formatDuration(slowness.task_s)} per task, ` +
+      `${rounded(slowness.task_s / slowness.others_s)}× as long as other machines`
+    : tasks > ended.length && `${formatDuration(busy / (tasks - ended.length))} per task`;
+  const verb = ended.length ? "took" : "ran for";
   return [
-    fact(plural(sum(lane.functions, (each) => each.tasks), "task")),
-    tasks > 0 && !isSlowMachine && fact(pace),
-    isSlowMachine && fact(`${pace}, ${rounded(ratio)}× as long as on other machines`, true),
-    slow && fact(`one task ${verb} ${formatDuration(slow.busy)}`, !lane.growth),
+    fact(plural(tasks, "task")),
+    pace && fact(pace, Boolean(slowness)),
+    slow && fact(`one task ${verb} ${formatDuration(slow.busy)}`, slow.isNotable),
     failed > 0 && fact(`${formatCount(failed)} failed`),
   ];
 }
@@ -152,18 +163,6 @@ function isSlow(trace, span) {
   const own = span.kind === "tasks" ? 1 : 0;
   if (!all || all.tasks <= own) return true;
   return span.busy >= (SLOW_TASK_RATIO * (all.busy - own * span.busy)) / (all.tasks - own);
-}
-
-/** Return how many times as long a lane's usual tasks took as the same functions did elsewhere. */
-function slowdown(trace, lane, usual) {
-  let [here, elsewhere] = [0, 0];
-  lane.functions.forEach((own, index) => {
-    const all = trace.functions.get(own.name);
-    if (all.tasks === own.tasks) return;
-    here += usual[index].busy;
-    elsewhere += (usual[index].tasks * (all.busy - own.busy)) / (all.tasks - own.tasks);
-  });
-  return elsewhere > 0 ? here / elsewhere : 1;
 }
 
 function resourceFacts(trace, lane) {
@@ -177,12 +176,15 @@ function resourceFacts(trace, lane) {
     return size >= 1 << 20 && fact(text);
   };
   return [
-    growth && fact(`one task's memory grew from ${formatSize(growth.from)} to ${formatSize(peak)}`, true),
-    !growth && peak > 0 && fact(`peak memory ${formatSize(peak)}`),
+    growth ? fact(growthText(growth), true) : peak > 0 && fact(`peak memory ${formatSize(peak)}`),
     transfer("sent", lane.sent),
     transfer("received", lane.received),
     trace.isLong(install) && fact(`installed packages for ${formatDuration(install)}`, true),
   ];
+}
+
+function growthText({ task, from_bytes: from, to_bytes: to }) {
+  return `one ${task ? "task" : "worker"}'s memory grew from ${formatSize(from)} to ${formatSize(to)}`;
 }
 
 function fact(text, isNotable = false) {
@@ -191,7 +193,7 @@ function fact(text, isNotable = false) {
 
 /** Return the lines that describe a span in detail. The first is their title. */
 function describe(trace, lane, span) {
-  const peer = lane.peers?.[span.track]?.name;
+  const peer = lane.peers?.[span.track];
   const from = peer ? ` from ${peer}` : "";
   const moved = transferText(span.size, span.busy);
   const titles = {
@@ -215,8 +217,8 @@ function describe(trace, lane, span) {
 }
 
 function describeWork(trace, lane, span) {
-  const isSpan = (task) => task.stage === span.stage && task.index === span.first;
-  const task = span.count <= 1 && trace.tasks.find((each) => isSpan(each) && each.peer === lane.peer);
+  const isSpan = (task) => taskId(task) === spanId(span) && task.peer === lane.peer;
+  const task = span.count <= 1 && trace.tasks.find(isSpan);
   const states = { running: ", which had not ended", stopped: ", which was stopped", tasks: "" };
   return [
     span.count > 1
