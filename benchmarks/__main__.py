@@ -18,6 +18,7 @@ PROGRAMS = {
     "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
     "commands": "benchmarks.commands",
+    "page": "benchmarks.page",
     "data": "benchmarks.data.program",
 }
 

@@ -85,7 +85,9 @@ def main(words: list[str]) -> None:
     arguments = parser.parse_args(words)
     if CHROMIUM is None:
         raise SystemExit(NO_CHROMIUM)
-    packed = [full_lane(n, arguments.tasks // arguments.machines) for n in range(arguments.machines)]
+    packed = [
+        full_lane(n, arguments.tasks // arguments.machines) for n in range(arguments.machines)
+    ]
     print(f"trace   {sum(len(lane.data) for lane in packed) / 1e6:.1f} MB")
     built_s, opened_s, redraws_ms = [], [], []
     with tempfile.TemporaryDirectory() as folder, chromium() as browser:
