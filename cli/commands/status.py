@@ -5,24 +5,25 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Annotated, Any
 
 import typer
 
 from cli.display.console import console, is_terminal, size
+from cli.display.keys import closed_by_q
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
 from cli.options import Debug, Json, open_client
 from grid.ipc.control_client import Client
 
 WATCH_INTERVAL_S = 1.0
-WATCH_FOOTER = "Ctrl-C closes this view; everything keeps running"
+WATCH_FOOTER = "q closes this view; everything keeps running"
 
 
 def status(
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Keep updating the display until Ctrl-C.")
+        bool, typer.Option("--watch", "-w", help="Keep updating the display until q or Ctrl-C.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -30,12 +31,15 @@ def status(
     """Show the grid's jobs and machines."""
     _home, client = open_client()
     with client, contextlib.suppress(KeyboardInterrupt):
-        if watch and not json and is_terminal(sys.stdout):
-            _watch_on_screen(client)
-        show(client.call("status"))
-        while watch:
-            time.sleep(WATCH_INTERVAL_S)
+        if not watch:
             show(client.call("status"))
+            return
+        with closed_by_q() as sleep:
+            if not json and is_terminal(sys.stdout):
+                _watch_on_screen(client, sleep)
+            while True:
+                show(client.call("status"))
+                sleep(WATCH_INTERVAL_S)
 
 
 def show(found: Mapping[str, Any]) -> None:
@@ -55,7 +59,7 @@ def show(found: Mapping[str, Any]) -> None:
             console.say(f"warning: {alone_warning(found['alone'])}. See: grid doctor", "yellow")
 
 
-def _watch_on_screen(client: Client) -> None:
+def _watch_on_screen(client: Client, sleep: Callable[[float], None]) -> None:
     """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
@@ -65,7 +69,7 @@ def _watch_on_screen(client: Client) -> None:
             console.frame(
                 overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER)
             )
-            time.sleep(WATCH_INTERVAL_S)
+            sleep(WATCH_INTERVAL_S)
 
 
 class Rate:
