@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cli.display.text import short
+from cli.display.text import plural, short
 from cli.errors import UsageError
 from grid.ipc.verification import parse_mode
 
@@ -44,5 +44,10 @@ def checks_of(job: Mapping[str, Any]) -> str:
     parts += [f"{found[key]:,} {words}" for key, words in _COUNTS.items() if found.get(key)]
     parts += [
         f"{names.get(peer) or short(peer)} quarantined" for peer in found.get("quarantined", ())
+    ]
+    parts += [
+        f"{names.get(each['peer']) or short(each['peer'])} failed {plural(each['tasks'], 'task')} "
+        f"that succeeded elsewhere ({each['error']})"
+        for each in found.get("failing", ())
     ]
     return ", ".join(parts)

@@ -52,6 +52,14 @@ class Stage(TypedDict):
     open: NotRequired[bool]
 
 
+class Failing(TypedDict):
+    """A machine on which tasks failed that succeeded on other machines, with its first error."""
+
+    peer: Hex
+    tasks: Count
+    error: Name
+
+
 class Verified(TypedDict, total=False):
     """The statistics of a job that runs with `--verify`. See docs/use/verification.md."""
 
@@ -63,6 +71,7 @@ class Verified(TypedDict, total=False):
     outvoted: Count
     runs: Count
     quarantined: list[Hex]
+    failing: list[Failing]
 
 
 class Row(TypedDict):
@@ -117,6 +126,7 @@ class Shown(TypedDict, total=False):
     gpus: float
     branch: Hex
     errors: dict[str, str]
+    names: dict[Hex, Name]
 
 
 class Error(TypedDict):

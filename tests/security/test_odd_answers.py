@@ -119,6 +119,7 @@ def test_no_answer_breaks_a_command(
     verified = dict.fromkeys(answers.Verified.__annotations__, 1) | {
         "mode": "quorum:2",
         "quarantined": [peer.id],
+        "failing": [{"peer": peer.id, "tasks": 1, "error": "OSError"}],
     }
     honest["show"]["verify"] = honest["jobs"][0]["verify"] = verified
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]

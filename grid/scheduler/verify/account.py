@@ -21,7 +21,7 @@ import msgspec
 from dht.core.identity import PeerId
 from grid.protocol import codec
 from grid.replication.state.events import Noted
-from grid.scheduler.verify.ruling import DOUBTS, Basis
+from grid.scheduler.verify.ruling import DOUBTS, Basis, Vote
 from grid.scheduler.verify.trust import Trust
 
 if TYPE_CHECKING:
@@ -32,6 +32,13 @@ COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
 """The keys of the account's notes in the log. `RELIED` is a prefix, followed by a group's
 number.
 """
+FAILING: Final = "verify failing "
+"""This prefix and a peer's id form the key of the note with that peer's first error. The same key
+in `Account.counts` counts the tasks that failed on the peer and succeeded on another.
+"""
+FAILING_SHOWN_MAX: Final = 8
+ERROR_BYTES_MAX: Final = 200
+"""These two limits keep the failing peers and their errors within a row of `grid jobs`."""
 GROUPS_MAX: Final = 4096
 """At most this many groups of vouching peers are recorded in full.
 
@@ -69,6 +76,11 @@ class Account:
             if key.startswith(RELIED)
         }
         """The groups of peers that have vouched for a result which was used."""
+        self._errors = {
+            key: data.decode(errors="replace")
+            for key, data in notes.items()
+            if key.startswith(FAILING)
+        }
         self._saved = notes.get(TRUST, b"")
         self._told: set[str] = set()
         self._recorder = recorder
@@ -95,6 +107,8 @@ class Account:
                 self.counts["outvoted"] += ruling.basis is Basis.AGREED and any(
                     not vote.failed for vote, _ in ruling.dissent
                 )
+                for vote in {vote.peer: vote for vote, _ in ruling.dissent if vote.failed}.values():
+                    self._fails_alone(function, task, vote, witnesses)
             for vote, cause in ruling.dissent:
                 if vote.peer in liars:
                     liar = self._names([vote.peer])
@@ -115,6 +129,27 @@ class Account:
         if group not in self._relied:
             self._relied[group] = None
             self._recorder.again(Noted(f"{RELIED}{len(self._relied)}", codec.encode(group)))
+
+    def _fails_alone(self, function: str, task: int, vote: Vote, used: Sequence[PeerId]) -> None:
+        """Count a failure of a task that succeeded on the peers `used`. Report each peer's first.
+
+        The peer goes on getting tasks. A failure is no proof of a lie, every failure is checked,
+        and the job may need the peer's votes on tasks that do work there.
+        """
+        key = FAILING + vote.peer.hex()
+        self.counts[key] += 1
+        if key in self._errors:
+            return
+        failure, name = vote.item.failure, self._names([vote.peer])
+        whole = ": ".join(filter(None, [failure.type_name, failure.message[:ERROR_BYTES_MAX]]))
+        data = "".join(char if char.isprintable() else " " for char in whole).encode()
+        error = self._errors[key] = data[:ERROR_BYTES_MAX].decode(errors="ignore")
+        self._recorder.again(Noted(key, error.encode()))
+        self._recorder.tell(
+            key,
+            f"task {task} of {function} failed on {name} but not on {self._names(used)}: {error}. "
+            f"Tasks that fail on {name} run again elsewhere, which slows the job",
+        )
 
     def _differs(
         self,
@@ -195,4 +230,12 @@ class Account:
             key: self.counts[key]
             for key in ("checked", "trusted", "own", "varying", "outvoted", "runs")
         }
-        return {**counts, "quarantined": [peer.hex() for peer in self.trust.quarantined]}
+        failing = [
+            {"peer": key.removeprefix(FAILING), "tasks": self.counts[key], "error": error}
+            for key, error in sorted(self._errors.items(), key=lambda item: -self.counts[item[0]])
+        ]
+        return {
+            **counts,
+            "quarantined": [peer.hex() for peer in self.trust.quarantined],
+            **({"failing": failing[:FAILING_SHOWN_MAX]} if failing else {}),
+        }
