@@ -189,7 +189,7 @@ def report_end(
     with suppress(ControlError):
         shown = client.call("show", job=job)
     name = str(shown.get("name") or f"job {short(job)}")
-    console.say_line(_end_line(name, outcome, shown))
+    console.say_line(end_line(name, outcome, shown))
     if output:
         files = f" -o .  ({plural(int(shown['files']), 'file')})" if shown.get("files") else ""
         console.say(
@@ -197,7 +197,8 @@ def report_end(
         )
 
 
-def _end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -> Line:
+def end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -> Line:
+    """Return the line that says how a job ended. `shown` is the peer's reply to `show`."""
     took = ""
     if shown.get("ended_s") and shown.get("submitted_s"):
         took = format_duration(float(shown["ended_s"]) - float(shown["submitted_s"]))

@@ -22,7 +22,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
 from cli.display.terminal import Filter, Screen
-from cli.display.text import EMPTY, Line, clean, fit_line, format_duration, one_line, wrap_line
+from cli.display.text import (
+    EMPTY,
+    Line,
+    clean,
+    fit_line,
+    format_duration,
+    one_line,
+    unfolded,
+    wrap_line,
+)
 from grid.ipc.errors import CodedError
 
 SCHEMA = 1
@@ -104,7 +113,9 @@ class Console:
 
     def lines(self, lines: Iterable[Line]) -> None:
         """Print styled lines, such as a table, to stdout."""
-        self._write("\n".join(render(line, sys.stdout) for line in lines).encode() + b"\n")
+        self._write(
+            "\n".join(render(line, sys.stdout) for line in unfolded(lines)).encode() + b"\n"
+        )
 
     # -- messages
 
@@ -117,6 +128,7 @@ class Console:
         self._erase()
         self.restore()
         self._fresh_line()
+        lines = tuple(unfolded(lines))
         if is_terminal(sys.stderr):
             width, _ = size()
             lines = tuple(

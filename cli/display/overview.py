@@ -32,6 +32,7 @@ from cli.display.text import (
     format_duration,
     format_rate,
     listed,
+    one_line,
     plural,
     short,
     table,
@@ -127,7 +128,7 @@ def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> lis
     lines = [
         line
         for each in updates[:UPDATES_MOST]
-        for line in wrap_line([(clean(str(each["text"])), "yellow")], width)
+        for line in wrap_line([(one_line(str(each["text"])), "yellow")], width)
     ]
     return [
         [],
@@ -139,7 +140,7 @@ def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> lis
 def news_line(at_s: float, text: str) -> Line:
     """Return the line for an event and its time. The loss of a machine is highlighted."""
     when = time.strftime("%H:%M:%S", time.localtime(at_s))
-    first, rest, more = text.partition(";")
+    first, rest, more = one_line(text).partition(";")
     return [
         (f"{when} ", "dim"),
         (first, "yellow" if first.endswith(" gone") else ""),
@@ -302,8 +303,8 @@ def _place(job: Mapping[str, Any], call: str) -> str:
     """Return the text for the column "where".
 
     For a running job, the text lists its machines. For an ended job, it is a command that shows the
-    result, or else the time since the job ended. `call` is the name or id by which that command
-    refers to the job.
+    error or the files, or else lists the machines too. `call` is the name or id by which that
+    command refers to the job.
     """
     state, files = str(job.get("state", "")), int(job.get("files") or 0)
     machines = ", ".join(map(str, job.get("machines", ())))
@@ -316,11 +317,7 @@ def _place(job: Mapping[str, Any], call: str) -> str:
         return f"ended twice: grid show {call}"
     if state == "failed":
         return f"why: grid logs {call}"
-    return (
-        f"{plural(files, 'file')}: grid result {call} -o ."
-        if files
-        else format_age(job.get("ended_s"))
-    )
+    return f"{plural(files, 'file')}: grid result {call} -o ." if files else machines
 
 
 # ---- machines ----
@@ -424,7 +421,7 @@ def _machine_table(
     )
     cut: dict[str, list[str]] = {}
     for (name, peer, _), line in zip(rows, lines[1:], strict=True):
-        reason = clean(str(peer.get("idle_because") or ""))
+        reason = one_line(str(peer.get("idle_because") or ""))
         if reason not in "".join(text for text, _ in line):
             cut.setdefault(reason, []).append(name)
     below = [
@@ -505,7 +502,7 @@ def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Ce
     if copy := peer.get("copy"):
         return f"a duplicate of this peer at {copy} was refused", "yellow"
     if reason := peer.get("idle_because"):
-        return str(reason), "yellow"
+        return one_line(str(reason)), "yellow"
     whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(
         str(peer.get("runs"))
     )

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import TypeAlias
 
@@ -50,6 +50,22 @@ def clean(text: str) -> str:
 def one_line(text: str) -> str:
     """Return the cleaned text, with each run of white space replaced by one space."""
     return clean(" ".join(text.split()))
+
+
+def unfolded(lines: Iterable[Line]) -> Iterator[Line]:
+    """Yield the lines, each split at the line breaks in its text.
+
+    The further parts are indented, so that text from another machine can't pass for a message.
+    """
+    for line in lines:
+        part: Line = []
+        for text, style in line:
+            first, *others = re.split("\r?\n", text.rstrip("\r\n"))
+            part.append((first, style))
+            for other in others:
+                yield part
+                part = [(f"  {other}", style)]
+        yield part
 
 
 def fit(text: str, width: int) -> str:

@@ -10,6 +10,8 @@ import re
 import select
 import signal
 import subprocess
+import sys
+import termios
 import time
 from collections.abc import Callable, Iterator
 
@@ -59,6 +61,15 @@ class Terminal:
         assert self.process.wait(timeout_s) is not None
         return self.text
 
+    def type(self, keys: bytes) -> None:
+        os.write(self._master, keys)
+
+    @property
+    def is_cooked(self) -> bool:
+        """True if the terminal echoes keys and collects them into lines, as it did at first."""
+        usual = termios.ECHO | termios.ICANON
+        return bool(termios.tcgetattr(self._master)[3] & usual == usual)
+
     def close(self) -> None:
         if self.process.poll() is None:
             self.process.kill()
@@ -107,6 +118,82 @@ def test_watch(terminal: Callable[..., Terminal]) -> None:
     text = screen.read_all()
     assert screen.process.returncode == 0
     assert text.count("\x1b[?1049h") == text.count("\x1b[?1049l") == 1
+
+
+@pytest.mark.parametrize("ending", ["q", "q in JSON", "SIGINT", "SIGTERM", "error"])
+def test_watch_restores_the_terminal(
+    peer: Grid, terminal: Callable[..., Terminal], ending: str
+) -> None:
+    screen = terminal("status", "--watch", *["--json"] * ("JSON" in ending))
+    screen.read_until("q closes this view|schema")
+    assert not screen.is_cooked
+    if ending.startswith("q"):
+        screen.type(b"xq")
+    elif ending == "error":
+        peer("leave")
+    else:
+        screen.process.send_signal(signal.Signals[ending])
+    text = screen.read_all()
+    assert screen.process.returncode == (3 if ending == "error" else 0)
+    assert screen.is_cooked
+    assert text.count("\x1b[?1049h") == text.count("\x1b[?1049l")
+
+
+def test_watch_leaves_other_processes_input_alone() -> None:
+    program = """
+import fcntl, os, termios
+from cli.display.keys import closed_by_q
+
+def watch():
+    with closed_by_q() as sleep:
+        sleep(0.01)
+
+fcntl.ioctl(0, termios.TIOCSCTTY)
+terminal = os.dup(0)
+if (child := os.fork()) == 0:
+    os.setpgid(0, 0)  # This puts the child into the background.
+    watch()
+    os._exit(0)
+assert os.waitpid(child, os.WUNTRACED)[1] == 0
+pipe, writer = os.pipe()
+os.write(writer, b"q")
+os.dup2(pipe, 0)
+watch()
+os.dup2(terminal, 0)
+os.dup2(writer, 1)
+watch()
+assert (os.read(pipe, 9), os.read(terminal, 9)) == (b"q", b"q\\n")
+"""
+    master, slave = pty.openpty()
+    with open(master, "wb", buffering=0) as keyboard, open(slave, "rb") as tty:
+        keyboard.write(b"q\n")
+        subprocess.run(
+            [sys.executable, "-c", program],
+            stdin=tty, stdout=tty, start_new_session=True, timeout=PATIENCE_S, check=True,
+        )  # fmt: skip
+
+
+def test_line_breaks_in_messages_become_indented_lines(capsys: pytest.CaptureFixture[str]) -> None:
+    line = [("lap: ", "dim"), ("uv failed:\r\nno wheel\n", ""), (".", "")]
+    Console().lines([line])
+    Console().say_line(line)
+    assert tuple(capsys.readouterr()) == ("lap: uv failed:\n  no wheel.\n",) * 2
+
+
+def test_progress_numbers_only_stages_of_the_same_function(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    clock = [0.0]
+    progress = Progress(Console(), lambda: clock[0])
+    for done in (0, 1):
+        stages = [
+            {"index": index, "name": name, "total": 1, "done": done}
+            for index, name in enumerate(["slots", "step", "step"])
+        ]
+        progress.take("progress", {"stages": stages})
+        clock[0] += 2
+    names = [line.partition("  1 task")[0] for line in capsys.readouterr().err.splitlines()]
+    assert names == ["slots", "step (stage 1)", "step (stage 2)"]
 
 
 def test_progress_moves_and_goes(peer: Grid, terminal: Callable[..., Terminal]) -> None:
