@@ -18,6 +18,7 @@ from cli.display.overview import in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import Cell, format_age, format_duration, format_size, listed, short, table
 from cli.display.verify import checks_of
 from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
+from cli.trace.findings import Findings
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5
@@ -63,11 +64,15 @@ def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> Non
     """Show a job's progress, the machines that keep it, and the work that each did."""
     home, client = open_client()
     with client:
-        found = client.call("show", job=resolve_job(home, client, job))
+        full = resolve_job(home, client, job)
+        found = client.call("show", job=full)
+        findings = Findings.read(client, full)
     if json:
-        console.record(found)
+        console.record(found | findings.keys)
     else:
         _show(found)
+        if findings.lines:
+            console.lines([[], *findings.lines])
 
 
 def _show(job: Mapping[str, Any]) -> None:
@@ -189,13 +194,14 @@ def cancel(
 
 
 def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
-    """Say why a job's tasks are waiting."""
+    """Say why a job's tasks are waiting, and where its time went."""
     home, client = open_client()
     with client:
         full = resolve_job(home, client, job)
         found = client.call("explain", job=full)
+        findings = Findings.read(client, full)
     if json:
-        console.record({"job": full, **found})
+        console.record({"job": full, **found, **findings.keys})
         return
     reasons = list(found.get("reasons", ()))
     if reasons:
@@ -204,5 +210,7 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         )
     else:
         console.say("no task is waiting")
+    if findings.lines:
+        console.lines(findings.lines)
     for update in found.get("updates", ()):
         console.lines([[(str(update["text"]), "yellow")]])

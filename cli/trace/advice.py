@@ -16,12 +16,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import accumulate
+from decimal import Decimal
+from itertools import accumulate, chain
 from typing import Any, Final, NamedTuple
 
-from cli.display.text import format_duration, format_size, listed, one_line, plural, short
+from cli.display.text import fit, format_duration, format_size, listed, one_line, plural, short
 from cli.trace.growth import growths
-from cli.trace.reading import JobTrace, PlacedLane
+from cli.trace.reading import LOST, JobTrace, PlacedLane
 from cli.trace.speeds import slow_machines
 from grid.protocol.reports import trace as kinds
 from grid.protocol.reports.trace import Span
@@ -35,8 +36,15 @@ SCRIPT_STEP_MIN_S: Final = 0.02
 """Shorter steps of the script between two calls are the ordinary cost of making calls."""
 TRANSFER_MIN_S: Final = 0.25
 """Shorter transfers consist mostly of round trips and writes to disk, whatever the link's rate."""
+BACKLOG_MIN_S: Final = 1.0
+"""Even on a fast link, a helper may always have results under way, since the leader acknowledges
+them only when they are logged. They count as a transfer only if they wait this long.
+"""
+DENSE_SHARE: Final = 0.9
+"""Transfers that fill this share of a period count as one long transfer."""
 SLICES: Final = 400
 """The number of equal slices into which the job's time is cut, to find what overlaps."""
+CALL_WIDTH_MAX: Final = 80
 
 _Spans = Iterable[tuple[PlacedLane, Span]]
 
@@ -121,7 +129,7 @@ class _Job:
         """Describe a task, as in "task 0:17, render(17), on laptop"."""
         texts = (row["arguments"] for row in self.tasks if _key(row) == task)
         arguments = max(texts, default="")
-        call = f"{function}({arguments})" if arguments else function
+        call = fit(function + arguments, CALL_WIDTH_MAX)
         return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
 
 
@@ -152,8 +160,12 @@ def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
 
 def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
     """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
-    # A task may have run several times. The run that finished says how long the task takes.
-    ranked = sorted(job.tasks, key=lambda row: (row["state"] == kinds.DONE, row["seconds"]))
+    # A task may have run several times. The run that finished, or else the longest one that is
+    # still going on, says how long the task takes.
+    ranked = sorted(
+        job.tasks,
+        key=lambda row: (row["state"] == kinds.DONE, row["state"] != LOST, row["seconds"]),
+    )
     runs = sorted({_key(row): row for row in ranked}.values(), key=lambda row: -row["seconds"])
     if not runs or not _has_comparison(job, slowest := runs[0]):
         return
@@ -175,7 +187,10 @@ def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
     if job.matters(alone_s):
         took = "has taken" if slowest["state"] == kinds.RUNNING else "took"
         call = job.call(slowest["peer"], task, slowest["function"])
-        text = f"one task {took} {job.share(slowest['seconds'])}: {call}"
+        task_s, repeats = slowest["seconds"], ""
+        if alone_s > task_s + 1:
+            task_s, repeats = job.total(own), ", in several runs"
+        text = f"one task {took} {job.share(task_s)}{repeats}: {call}"
         yield alone_s, Advice("slow_task", text, slowest["peer"], task)
 
 
@@ -184,7 +199,7 @@ def _has_comparison(job: _Job, row: dict[str, Any]) -> bool:
 
     The first of several equal tasks would otherwise count as slow, and so would a job's only task.
     """
-    is_done = row["state"] == kinds.DONE
+    is_done: bool = row["state"] == kinds.DONE
     stage = next((each for each in job.trace.job["stages"] if each["index"] == row["stage"]), None)
     sums = [function for lane in job.trace.lanes for function in lane.lane.functions]
     if stage is not None and stage["total"] > 1:
@@ -195,22 +210,53 @@ def _has_comparison(job: _Job, row: dict[str, Any]) -> bool:
 
 
 def _links(job: _Job) -> Iterator[tuple[float, Advice]]:
-    """Charge each kind of transfer with the time for which it left a machine's workers idle."""
-    transfers: dict[str, dict[str, list[tuple[PlacedLane, Span]]]] = {}
-    for lane, span in job.trace.spans(kinds.UPLOAD, kinds.RESULTS, kinds.DOWNLOAD):
-        if max(span.wait_us, span.busy_us / max(span.count, 1)) >= TRANSFER_MIN_S * 1e6:
-            senders = lane.lane.peers[span.track : span.track + 1]
-            peer = b"".join(senders).hex() if span.kind == kinds.RESULTS else lane.peer
-            transfers.setdefault(span.kind, {}).setdefault(peer, []).append((lane, span))
-    for kind, by_peer in transfers.items():
-        waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items() if peer}
-        if peers := [peer for peer, wait_s in waits.items() if job.matters(wait_s)]:
-            spans = [each for peer in peers for each in by_peer[peer]]
-            yield max(waits.values()), _link_advice(job, kind, peers, spans)
+    """Charge each kind of transfer with the time for which it left workers idle."""
+    # The leader's record of large results is more exact than the helpers' records of their waits.
+    for choices in (kinds.RESULTS, kinds.UPLOAD), (kinds.DOWNLOAD,):
+        for kind in choices:
+            by_peer = _long_transfers(job.trace, kind)
+            waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
+            peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
+            if not peers:
+                # The machines may have taken turns on one slow link.
+                peers, waits = [*by_peer], {"": _idle_s(job, "", chain(*by_peer.values()))}
+            if job.matters(wait_s := max(waits.values())):
+                spans = [each for peer in peers for each in by_peer[peer]]
+                yield wait_s, _link_advice(job, kind, peers, spans)
+                break
+
+
+def _long_transfers(trace: JobTrace, kind: str) -> dict[str, list[tuple[PlacedLane, Span]]]:
+    """Return the transfers that are long, alone or back to back, by the helper that they concern.
+
+    The key is "" if the trace does not say which machine sent a result.
+    """
+    found: dict[str, list[tuple[PlacedLane, Span]]] = defaultdict(list)
+    for lane in trace.lanes:
+        series: list[list[Span]] = []
+        for span in (span for span in lane.lane.spans if span.kind == kind):
+            if kind == kinds.UPLOAD and span.wait_us < BACKLOG_MIN_S * 1e6:
+                continue
+            last = series[-1][-1] if series else None
+            if last is None or (last.track, last.end_us) != (span.track, span.start_us):
+                series.append([])
+            series[-1].append(span)
+        for spans in series:
+            busy_us, track = sum(span.busy_us for span in spans), spans[0].track
+            # A merged span may consist of short transfers with pauses in between.
+            is_dense = busy_us >= DENSE_SHARE * (spans[-1].end_us - spans[0].start_us)
+            transfers = 1 if is_dense else sum(span.count for span in spans)
+            if busy_us >= transfers * TRANSFER_MIN_S * 1e6:
+                sender = b"".join(lane.lane.peers[track : track + 1]).hex()
+                found[sender if kind == kinds.RESULTS else lane.peer] += ((lane, s) for s in spans)
+    return found
 
 
 def _idle_s(job: _Job, peer: str, transfers: _Spans) -> float:
-    """Return the time for which a machine's workers were idle during these transfers."""
+    """Return the time for which a machine's workers were idle during these transfers.
+
+    If the machine has no lane, the time counts only while no task ran anywhere.
+    """
     # A transfer from a dead leader hangs until the takeover, which is not the link's fault.
     moving = [*map(min, job.profile(transfers), job.led)]
     lanes = [lane for lane in job.trace.lanes if lane.peer == peer]
@@ -218,7 +264,16 @@ def _idle_s(job: _Job, peer: str, transfers: _Spans) -> float:
         return job.total(moving, unless=job.working)
     work = [(each, s) for each in lanes for s in each.lane.spans if s.kind in kinds.ROW_KINDS]
     rows = len({span.track for _, span in work}) or 1
-    return job.total(moving, unless=(level / rows for level in job.profile(work)))
+    # Workers whose results only queue up behind earlier ones are as good as idle.
+    queued = job.profile(
+        (lane, span)
+        for lane in lanes
+        for span in lane.lane.spans
+        if span.kind == kinds.UPLOAD
+        and span.wait_us - span.busy_us / max(span.count, 1) >= BACKLOG_MIN_S * 1e6
+    )
+    levels = zip(job.profile(work), queued, strict=True)
+    return job.total(moving, unless=(level / rows * (1 - share) for level, share in levels))
 
 
 def _link_advice(
@@ -228,25 +283,24 @@ def _link_advice(
     leads = {
         lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))
         for lane, span in job.trace.spans(kinds.LEAD)
-        if lane.peer not in peers
     }
     leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
-    machines = listed([job.name(peer) for peer in peers])
     if kind == kinds.DOWNLOAD:
-        what = f"sending arguments and files to {machines}"
+        what = f"arguments and files to {listed([job.name(peer) for peer in peers])}"
     else:
-        what = f"sending results from {machines}" + (f" to {job.name(leader)}" if leader else "")
-    # The size of a transfer is known only once it has succeeded.
+        senders = [job.name(peer) for peer in peers if peer not in ("", leader)]
+        what = "results" + (f" from {listed(senders)}" if senders else "")
+        what += f" to {job.name(leader)}" if leader else ""
+    text = f"sending {what} took {job.share(job.total(moving))}"
+    # The size of a transfer is known only once it has succeeded. The rate is that of these
+    # transfers, which may have shared the link with others.
     ended = [(lane, span) for lane, span in spans if span.size]
-    link = size = ""
     if ended_s := job.total(job.profile(ended)):
         moved = sum(span.size for _, span in ended)
-        rate = moved * 8 / 1e6 / ended_s
-        link = f" over a {float(f'{rate:.2g}'):g} Mbit/s link"
-        size = f", for {format_size(moved)}"
-    text = f"{what}{link} took {job.share(job.total(moving))}{size}"
+        rate = _rounded(moved * 8 / 1e6 / ended_s)
+        text += f": the link carried {format_size(moved)} of them at {rate} Mbit/s"
     # If several machines wait, the end that they have in common is the likely cause.
-    return Advice("slow_link", text, peers[0] if len(peers) == 1 else leader)
+    return Advice("slow_link", text, peers[0] if len(peers) == 1 and peers[0] else leader)
 
 
 def _install(job: _Job) -> Iterator[tuple[float, Advice]]:
@@ -295,4 +349,9 @@ def _slow_machine(job: _Job) -> Advice | None:
 
 
 def _brief(seconds: float) -> str:
-    return format_duration(seconds) if seconds >= 1 else f"{float(f'{seconds * 1e3:.2g}'):g}ms"
+    return format_duration(seconds) if seconds >= 1 else f"{_rounded(seconds * 1e3)}ms"
+
+
+def _rounded(number: float) -> str:
+    """Format a number with two significant digits, and without an exponent."""
+    return f"{Decimal(f'{number:.2g}'):f}"

@@ -18,6 +18,8 @@ from grid.protocol.reports.trace import MEMORY, TASKS, Span
 GAIN_MIN_BYTES: Final = 100 << 20
 RATIO_MIN: Final = 2.0
 """Memory must grow by `GAIN_MIN_BYTES`, and by this factor."""
+RISE_MIN_S: Final = 3.0
+"""A busy machine may need almost this long to fill a single large allocation."""
 FALL_RATIO: Final = 0.75
 """A piece ends when the memory falls below this share of its last value."""
 LEVELS_MIN: Final = 6
@@ -75,7 +77,8 @@ def _rise(lane: PlacedLane, piece: list[Span], share_min: float) -> Growth | Non
     own = [span for span in piece if (span.stage, span.first) == (top.stage, top.first)]
     is_one_task = own[0].size - low < (high - low) / 2
     whole = own if is_one_task else piece
-    if top.end_us - piece[start].start_us < share_min * (whole[-1].end_us - whole[0].start_us):
+    rise_us = top.end_us - piece[start].start_us
+    if rise_us < max(RISE_MIN_S * 1e6, share_min * (whole[-1].end_us - whole[0].start_us)):
         return None
     peak = max(whole, key=lambda span: span.size)
     task = (top.stage, top.first) if is_one_task else None

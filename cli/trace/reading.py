@@ -6,6 +6,8 @@ looking into them, so all work on a trace is done here, in the command's own pro
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,6 +26,7 @@ Its tasks are then no longer said to be running.
 """
 LOST: Final = "lost"
 """The state of a task that was running when its machine last answered, or when its job ended."""
+_TASK_NAME: Final = re.compile(r"([0-9]{1,18}):([0-9]{1,18})")
 
 
 class PlacedLane(NamedTuple):
@@ -47,6 +50,9 @@ class PlacedLane(NamedTuple):
         """Return the name of a span's function, or "?" if the lane does not have it."""
         functions = self.lane.functions
         return functions[span.function].name if 0 <= span.function < len(functions) else "?"
+
+
+_NO_LANE: Final = PlacedLane("", 0.0, 0, Lane("", 0, [], [], [], []))
 
 
 @dataclass
@@ -87,7 +93,34 @@ class JobTrace:
         for each in self.lanes:
             is_live = self.job["state"] not in FINAL and each.until_s > newest_s - STALE_S
             rows += [_row(each, task, is_live, names) for task in each.lane.tasks]
-        return sorted(_joined(rows), key=lambda row: (row["stage"], row["index"], row["start_s"]))
+        rows = sorted(_joined(rows), key=lambda row: (row["stage"], row["index"], row["start_s"]))
+        return self._with_final_failures(rows)
+
+    def _with_final_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Mark or add the final failures that no leader has recorded, as an older one doesn't."""
+        last = {(row["stage"], row["index"]): row for row in rows}
+        errors = self.job.get("errors")
+        if errors is None and all(each.peer != self.job["leader"] for each in self.lanes):
+            # The job is running, so only its counts of failures are known. A task that raised has
+            # failed for good, unless it is seen to start again or there are too few failures.
+            failed = {stage["index"]: stage["failed"] for stage in self.job["stages"]}
+            again = {(s.stage, s.first) for _, s in self.spans(trace.TASKS) if not s.failed}
+            raised = {key for key, row in last.items() if row["state"] == trace.RAISED} - again
+            counts = Counter(stage for stage, _ in raised)
+            errors = {f"{s}:{i}": "" for s, i in sorted(raised) if counts[s] <= failed.get(s, 0)}
+        recorded = {(row["stage"], row["index"]) for row in rows if row["state"] == trace.FAILED}
+        functions = {stage["index"]: stage["name"] for stage in self.job["stages"]}
+        for name, error in (errors or {}).items():
+            if (match := _TASK_NAME.fullmatch(name)) is None:
+                continue
+            if (key := (int(match[1]), int(match[2]))) in recorded:
+                continue
+            if key not in last:
+                task = Task(*key, functions.get(key[0], ""), trace.FAILED, 0, 0)
+                last[key] = _row(_NO_LANE, task, False, {})
+                rows.append(last[key])
+            last[key].update(state=trace.FAILED, error=error or last[key]["error"])
+        return sorted(rows, key=lambda row: (row["stage"], row["index"]))
 
     def missing(self) -> list[dict[str, Any]]:
         """Return the machines that worked on the job, but whose lane is not in the trace."""
@@ -127,10 +160,13 @@ class TraceReader:
         self._job = job
         self._lanes: dict[LaneKey, tuple[PackedLane, Lane]] = {}
 
-    def read(self, client: Client) -> JobTrace:
-        """Return the trace as it is now. Raises ControlError."""
+    def read(self, client: Client, within_s: float | None = None) -> JobTrace:
+        """Return the trace as it is now. Raises ControlError.
+
+        Machines that don't answer `within_s` seconds are left out, or have an older lane.
+        """
         known = [(*key, packed.version) for key, (packed, _) in self._lanes.items()]
-        stream = client.stream("trace", job=self._job, known=known)
+        stream = client.stream("trace", job=self._job, known=known, within_s=within_s)
         for _, _, body in stream:
             # A lane that can't be read counts as missing.
             with suppress(codec.CodecError):

@@ -94,7 +94,6 @@ async def serve_driver(
     producer = Producer(
         scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer
     )
-    scheduler.tracer.script_runs(True)
     try:
         async for message, data in driver.frames:
             match message:

@@ -525,6 +525,7 @@ class JobRun:
             segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
         if copies is not None:
+            copies.lane = scheduler.tracer.lane
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
             lost_blobs = self._execution.lost_blobs = LostBlobs(
                 replica.job_state,
@@ -625,6 +626,9 @@ class JobRun:
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
+            # This is not left to `serve_driver`, which also serves notebooks. A notebook that makes
+            # no call is usually idle, and its time must not count as the script's.
+            scheduler.tracer.script_runs(True)
             broken = await serve_driver(driver, scheduler, place, nursery, checkpoints)
             await driver.exited.wait()
             if scheduler.replayer is not None and not broken:

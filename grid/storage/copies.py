@@ -26,6 +26,7 @@ owner names:
 from __future__ import annotations
 
 import logging
+import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
@@ -35,6 +36,8 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.job import JobId, Stored
 from grid.protocol.messages import Have, Keep, Message, Release
+from grid.protocol.reports.lane_recorder import LaneRecorder
+from grid.protocol.reports.trace import RESULTS
 from grid.storage import copy_plan as core
 from grid.storage.blobs.blob import (
     BLOB_BYTES_MAX,
@@ -292,6 +295,8 @@ class CopyManager:
         number of copies of a result that takes longer to compute than to copy.
         """
         self.job = job
+        self.lane = LaneRecorder(time.time)
+        """This machine's part of the job's trace, in which `fetch` records its downloads."""
         self._me = me
         self._copy_holder = copy_holder
         self._store = copy_holder.store
@@ -567,9 +572,10 @@ class CopyManager:
                             return found
                     return ()
 
-                await self._copy_holder.fetcher.ensure(
-                    blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job)
-                )
+                with self.lane.during(RESULTS, size=stored.blob_size):
+                    await self._copy_holder.fetcher.ensure(
+                        blob, stored.blob_size, (), more_holders=more, owner=owner_of(self.job)
+                    )
                 self._plan.note_source(self._me, stored.blob)
                 self._wake.unpark_all()
             return await self._body(stored)

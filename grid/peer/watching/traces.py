@@ -278,11 +278,21 @@ class Traces:
         """Send the lanes of a job that are newer than the client's `known`, each as an event.
 
         Return the job's description, and those of its machines whose release records no trace.
+        With `within_s`, the answer waits only that long for other machines.
         """
         job = JobId(bytes.fromhex(str(call.params["job"])))
         shown = (await self._queries.ask(job, "show", {}))[0]
         sources = self._sources(job) or _Sources.of(shown)
-        await self._refresh(job, sources, True)
+        refreshed = trio.Event()
+
+        async def refresh() -> None:
+            await self._refresh(job, sources, True)
+            refreshed.set()
+
+        # The pull goes on after the wait has ended, so that the next command gets its lanes.
+        self._nursery.start_soon(refresh)
+        with trio.move_on_after(float(call.params.get("within_s") or math.inf)):
+            await refreshed.wait()
         known = {(peer, number): version for peer, number, version in call.params.get("known", ())}
         for lane in self._load(job).trace.newer_than(known):
             await call.event("lane", {}, codec.encode(lane))

@@ -95,7 +95,9 @@ class Span(msgspec.Struct, array_like=True, gc=False):
     size: Count = 0
     cpu_us: Count = 0
     wait_us: Count = 0
-    """The longest time for which one of the tasks had waited on this machine before it started."""
+    """The longest time for which one of the tasks had waited on this machine before it started.
+    In an UPLOAD, it is the longest time for which one batch of results was under way.
+    """
     failed: Count = 0
     function: Index = -1
     """An index into `Lane.functions`. A merged span names the function that took longest."""

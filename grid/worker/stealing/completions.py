@@ -186,7 +186,9 @@ class CompletionQueue:
         for each in [known for known in self._sent if known <= number]:
             batch, lane = self._sent.pop(each), self._data.lane
             if batch.size >= TRACED_BYTES_MIN:
-                lane.add(Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size))
+                span = Span(UPLOAD, 0, batch.sent_us, lane.now_us(), count=1, size=batch.size)
+                span.wait_us = span.end_us - span.start_us
+                lane.add(span)
             for blob in batch.blobs:
                 self._data.store.unpin(self._data.owner, blob)  # type: ignore[arg-type]
         self.taken.unpark_all()
