@@ -45,12 +45,13 @@ def job_view(trace: JobTrace) -> dict[str, Any]:
 
 
 def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, Any]:
+    peers = [peer.hex() for peer in placed.lane.peers]
     return {
         "peer": placed.peer,
         "name": names.get(placed.peer) or short(placed.peer),
         "offset_s": placed.offset_s,
         "until_s": placed.until_s,
-        "peers": [names.get(peer.hex()) or short(peer.hex()) for peer in placed.lane.peers],
+        "peers": [{"id": peer, "name": names.get(peer) or short(peer)} for peer in peers],
         # These structs become arrays, with their fields in the order of `reports/trace.py`.
         "functions": msgspec.to_builtins(placed.lane.functions),
         "spans": msgspec.to_builtins(placed.lane.spans),

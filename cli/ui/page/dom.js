@@ -67,11 +67,13 @@ function patchElement(element, model) {
   patchChildren(element, model);
 }
 
-/** Update a text. While it is selected, it may only grow, so that it can be copied. */
+/** Update a text. Output grows at its end and is cut at its start, and the rest stays selected. */
 function patchText(text, model) {
-  const selection = getSelection();
-  if (model.data.startsWith(text.data)) text.appendData(model.data.slice(text.length));
-  else if (selection.isCollapsed || !selection.containsNode(text, true)) text.data = model.data;
+  const cut = Math.max(0, text.data.indexOf(model.data.slice(0, 200)));
+  if (model.data.startsWith(text.data.slice(cut))) {
+    text.deleteData(0, cut);
+    text.appendData(model.data.slice(text.length));
+  } else text.data = model.data;
 }
 
 // ---- the parts that both pages use ----

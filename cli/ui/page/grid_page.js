@@ -7,7 +7,7 @@ const JOBS_MAX = 100;
 function gridPage({ status, jobs, loads }) {
   const events = [...status.news].reverse();
   return [
-    h("h1.unseen", { tabindex: -1 }, "The grid"),
+    h("h1.unseen", "The grid"),
     status.alone && notice("warn", `This machine reaches no other member: ${status.alone}`),
     totals(status.peers, jobs, Object.values(loads)),
     card("Jobs", jobTable(jobs)),

@@ -17,7 +17,7 @@ function jobHead({ job, advice, missing, lanes }, isReport) {
       "div.heading",
       h(
         "div",
-        h("div.title", h("h1", { tabindex: -1 }, job.name), stateBadge(job)),
+        h("div.title", h("h1", job.name), stateBadge(job)),
         h("p.faint", facts.filter(Boolean).join(" · ")),
       ),
       isLive(job) && !isReport && button("Cancel job", "askToCancel", { class: "danger" }),
@@ -94,7 +94,6 @@ function stream(output, name) {
     "div",
     { "data-key": name },
     h("h3.faint", name, skipped > 0 && `, without its first ${formatSize(skipped)} (see grid logs)`),
-    // The box lays out its content from the bottom, so it follows the output unless it is scrolled.
     h("div.tail", { tabindex: 0, role: "region", "aria-label": name }, h("pre", text)),
   );
 }

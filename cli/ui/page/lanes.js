@@ -63,7 +63,7 @@ function scriptBlock(trace) {
     name: "The script",
     facts: [
       fact(`${formatDuration(trace.seconds)} in all`),
-      fact(`ran alone for ${formatDuration(seconds)}, ${share}`, isNotable),
+      alone.length > 0 && fact(`ran alone for ${formatDuration(seconds)}, ${share}`, isNotable),
       leads.length > 1 && fact(`${plural(leads.length - 1, "change")} of leader`),
     ].filter(Boolean),
     rows: [

@@ -31,7 +31,11 @@ function showGrid(grid) {
 function showJob(data, isReport = false) {
   document.title = `${data.view.job.name} · peergrid`;
   render(byId("top"), jobHead(data.view, isReport));
+  // The output is followed, unless the reader has scrolled away from its end.
+  const tails = () => [...document.querySelectorAll(".tail")];
+  const held = tails().filter((box) => box.scrollTop + box.clientHeight < box.scrollHeight - 4);
   render(byId("bottom"), jobBody(data, isReport));
+  for (const box of tails()) if (!held.includes(box)) box.scrollTop = box.scrollHeight;
   timeline.show(data.view);
   return isLive(data.view.job);
 }
@@ -55,6 +59,7 @@ function refresh() {
 async function navigate() {
   watching.abort();
   dialog.close();
+  showProblem(null);
   timeline.show(null);
   render(byId("actions"), jobPath() && h("a", { href: "#" }, "← All jobs and machines"));
   render(byId("top"));
@@ -127,6 +132,10 @@ if (byId("report")) {
   byId("home").removeAttribute("href");
   showJob(JSON.parse(byId("report").textContent), true);
 } else {
-  addEventListener("hashchange", navigate);
+  addEventListener("hashchange", () => {
+    // The link that had the focus is about to disappear.
+    document.querySelector("main").focus({ preventScroll: true });
+    navigate();
+  });
   navigate();
 }

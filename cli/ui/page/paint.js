@@ -73,8 +73,8 @@ class Painter {
       if (row.height < QUIET_HEIGHT - 2) continue;
       this.text(row.isNotable ? "text" : "faint", [row.label], 0, row.y + row.height / 2, GUTTER);
     }
-    if (block.lane?.isCut) this.cut(block.lane, top, height);
     this.leaderChanges(top, height);
+    if (block.lane?.isCut) this.cut(block.lane, top, height);
   }
 
   heading(block) {
@@ -241,7 +241,7 @@ class Painter {
   bar(colour, row, span, share = 1) {
     const [x, width] = this.extent(span);
     // A gap tells neighbours apart, if they are wide enough to spare it.
-    this.box(colour, x, row.y, width > 5 ? width - 1 : width, row.height, share);
+    this.box(colour, x, row.y, width > 5 && row.height > 5 ? width - 1 : width, row.height, share);
     this.isPale = share < 0.6;
     return [x, width];
   }

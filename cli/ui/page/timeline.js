@@ -225,7 +225,7 @@ function legendOf(trace) {
     functions.length > FUNCTION_COLOURS && entry("quiet", "other functions"),
     has((span) => span.count > 1 && busyShare(span) < 0.8) && entry("pale", "paler: partly idle"),
     trace.lanes.some((lane) => lane.spans.has("memory")) &&
-      entry("curve", `memory of the largest worker, from 0 to ${formatSize(trace.memoryScale)}`),
+      entry("curve", `largest worker's memory, 0 to ${formatSize(trace.memoryScale)}`),
     has((span) => span.failed) && entry("failed", "a task failed", "×"),
     trace.lanes.flatMap((lane) => ofKind(lane, "lead")).length > 1 && entry("change", "new leader"),
   ];

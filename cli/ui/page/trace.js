@@ -43,11 +43,12 @@ function readTrace(view) {
   const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
   trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
   markSpares(trace);
+  const fetched = groupBy(trace.lanes.flatMap((lane) => ofKind(lane, "results")), (span) => span.peer.id);
   // The lanes of a running job arrive at different times, so each may lag a little.
   const lag = trace.isLive ? view.stale_s : 0;
   for (const lane of trace.lanes) {
     lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
-    lane.sent = transferred(trace, ofKind(lane, "upload"));
+    lane.sent = transferred(trace, sendsOf(lane, fetched.get(lane.peer) ?? []));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
     lane.growth = growthOf(lane, view.growths);
     lane.slowness = view.slow_machines.find((each) => each.peer === lane.peer);
@@ -68,9 +69,10 @@ function readLane({ peer, name, offset_s: offset, until_s: until, peers, functio
       wait: wait / 1e6,
       name: functions[fn]?.[0] ?? "",
       machine: name,
+      peer: peers[track], // For work, the track is a worker and this means nothing.
     };
   });
-  const lane = { peer, name, offset, until, peers, spans: groupBy(read, (span) => span.kind) };
+  const lane = { peer, name, offset, until, spans: groupBy(read, (span) => span.kind) };
   lane.functions = functions.map(([name, tasks, busy]) => ({ name, tasks, busy: busy / 1e6 }));
   // A record that ends in the middle of an activity was cut off. Others end because all was done.
   lane.isOpen = lane.spans.has("running") || ofKind(lane, "lead").some((span) => span.end >= until);
@@ -93,9 +95,10 @@ function sumFunctions(lanes) {
 
 /** An idle machine repeats a slow task of another. Mark the copies that have lost that race. */
 function markSpares(trace) {
-  const done = new Set(trace.tasks.filter((task) => task.state === "done").map(taskId));
+  const done = trace.tasks.filter((task) => task.state === "done");
+  const starts = new Map(done.map((task) => [taskId(task), task.start_s]));
   for (const span of trace.lanes.flatMap((lane) => ofKind(lane, "stopped"))) {
-    span.isSpare = !span.failed && done.has(spanId(span));
+    span.isSpare = !span.failed && starts.get(spanId(span)) < span.end;
   }
 }
 
@@ -107,6 +110,16 @@ function activeTime(spans) {
     reached = Math.max(reached, span.end);
   }
   return Math.min(covered, sum(spans, (span) => span.busy));
+}
+
+/**
+ * Return the spans in which a lane sent results. The lane itself knows only what it has offered,
+ * and a leader leaves out large results that it no longer needs. Its spans thus have the true rate.
+ */
+function sendsOf(lane, fetched) {
+  const offered = ofKind(lane, "upload");
+  const own = fetched.filter((span) => span.end >= lane.offset && span.start <= lane.until);
+  return activeTime(own) > activeTime(offered) / 2 ? own : offered;
 }
 
 function transferred(trace, spans) {
@@ -146,7 +159,7 @@ function workFacts(trace, lane) {
   const failed = sum(work, (span) => span.failed);
   const pace = slowness
     ? `${formatDuration(slowness.task_s)} per task, ` +
-      `${rounded(slowness.task_s / slowness.others_s)}× as long as other machines`
+      `${rounded(slowness.task_s / slowness.others_s)}× slower than others`
     : tasks > ended.length && `${formatDuration(busy / (tasks - ended.length))} per task`;
   const verb = ended.length ? "took" : "ran for";
   return [
@@ -193,7 +206,7 @@ function fact(text, isNotable = false) {
 
 /** Return the lines that describe a span in detail. The first is their title. */
 function describe(trace, lane, span) {
-  const peer = lane.peers?.[span.track];
+  const peer = span.peer?.name;
   const from = peer ? ` from ${peer}` : "";
   const moved = transferText(span.size, span.busy);
   const titles = {
