@@ -33,6 +33,7 @@ from grid.peer.machine import Machine
 from grid.peer.members import membership as enrolment
 from grid.peer.peer import Peer
 from grid.platform.activity import Activity
+from grid.platform.resources import Counters
 from grid.storage.blobs.disk import Disk
 from grid.storage.disk import write_file
 from grid.worker.processes.environment import EnvironmentFailed
@@ -166,6 +167,9 @@ class Host(Machine):
 
     async def activity(self, within_s: float) -> Activity:
         return self.observed
+
+    def counters(self) -> Counters:
+        return Counters()
 
     def probe(self) -> Probe:
         return Probe("")  # there are no processes, so no sandbox is missing

@@ -21,6 +21,7 @@ from dht.node import Node
 from grid.peer.control import Control
 from grid.peer.home import Home
 from grid.platform.activity import Activity, observe
+from grid.platform.resources import Counters, machine_counters
 from grid.storage.blobs.disk import Disk, RealDisk
 from grid.worker.processes.pool import WorkerPool
 from grid.worker.processes.watch import Limits, take_limits
@@ -41,6 +42,10 @@ class Machine:
     async def activity(self, within_s: float) -> Activity:
         """Return whether the machine was used within this time, and whether it is on battery."""
         return await trio.to_thread.run_sync(observe, within_s, abandon_on_cancel=True)
+
+    def counters(self) -> Counters:
+        """Return the processor time that the machine has used, and its memory."""
+        return machine_counters()
 
     def pool(self, keeps_spares: bool) -> WorkerPool:
         """Return the pool that starts the peer's child processes."""

@@ -6,7 +6,7 @@ A parameter name has the same type in every method, so one table describes all r
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, NoReturn
+from typing import Annotated, Any, Final, Literal, NoReturn
 
 import msgspec
 
@@ -33,6 +33,9 @@ TYPES: Final[dict[str, Any]] = {
     "change": Change,
     "timeout_s": _Seconds | None,
     "until_s": Time | None,
+    "newest_s": Time,
+    "unfinished": list[Hash],
+    "stream": Literal["stdout", "stderr"],
     "by": Leadership,
     "shown": list[Span],
     **dict.fromkeys(("path", "keep"), list[str]),

@@ -92,6 +92,8 @@ from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
 from grid.peer.usage.accounts import Accounts
+from grid.peer.watching.load import LoadMeter
+from grid.peer.watching.polls import Polls
 from grid.peer.watching.traces import Traces
 from grid.peer.wheels.exchange import WheelExchange
 from grid.platform import resources
@@ -262,8 +264,9 @@ class Peer:
                 )
                 self.links = Links(self.mesh, node)
                 self._solitude = Solitude(self.mesh, node, self.links, self._rng)
+                load = LoadMeter(machine.counters, self.mesh.traffic)
                 self.inventory = Inventory(
-                    node, self.mesh, self._profile, overseer, self._solitude.why
+                    node, self.mesh, self._profile, overseer, self._solitude.why, load.read
                 )
                 self.board.needs.own = self._profile.hello().features
                 self.access = Access(membership, lambda: trust.policy, self.mesh, self.jobs)
@@ -627,6 +630,9 @@ class Peer:
             )
         commands = on_grid.table() | on_jobs.table() | on_files | members.commands
         commands |= manners.table()
+        commands |= Polls(
+            jobs, job_list, queries, self.inventory, lambda: manners.is_paused
+        ).table()
         newcomers = Newcomers(home, membership, self._network, node, mesh)
         overseer.keep(newcomers.run)
         settings = Settings(

@@ -1,4 +1,4 @@
-"""Measures the memory of the machine and of individual processes.
+"""Measures the machine's memory and processor time, and the memory of individual processes.
 
 The grid's daemon checks the memory of every worker process several times a second. This module
 reads /proc directly where it can, because psutil has two drawbacks. It finds the children of a
@@ -14,7 +14,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import psutil
 
@@ -31,6 +31,23 @@ def machine_bytes() -> tuple[int, int]:
     """Return this machine's total memory and its available memory, in bytes."""
     memory = psutil.virtual_memory()
     return memory.total, memory.available
+
+
+class Counters(NamedTuple):
+    """The time of all cores since the machine started, the idle part of it, and the memory."""
+
+    cpu_s: float = 0.0
+    idle_s: float = 0.0
+    memory_used: int = 0
+    memory_total: int = 0
+
+
+def machine_counters() -> Counters:
+    """Return this machine's counters, which cover all of its programs."""
+    times, (total, available) = psutil.cpu_times()._asdict(), machine_bytes()
+    # Linux counts the time of virtual machines twice: as "guest", and within "user" or "nice".
+    cpu_s = sum(seconds for name, seconds in times.items() if not name.startswith("guest"))
+    return Counters(cpu_s, times["idle"] + times.get("iowait", 0), max(total - available, 0), total)
 
 
 def tree(pid: int) -> Iterator[int]:

@@ -54,6 +54,17 @@ class Holder(codec.Struct, frozen=True):
     """The slots that one of these tasks needs, if the free slots are held back for it, or 0."""
 
 
+class Load(codec.Struct, frozen=True):
+    """The use of a machine's cores and memory by all its programs, and its peer's traffic."""
+
+    cpu: Annotated[float, msgspec.Meta(ge=0, le=1)]
+    """The share of time for which the cores were busy."""
+    memory_used: Amount
+    memory_total: Amount
+    sent_bytes_per_s: Amount
+    received_bytes_per_s: Amount
+
+
 class Occupancy(codec.Struct, frozen=True):
     """A machine's resources and their holders."""
 
@@ -74,6 +85,8 @@ class Occupancy(codec.Struct, frozen=True):
     """
     until_s: codec.Time | None = None
     """The time by which a borrowed machine leaves."""
+    load: Load | None = None
+    """The current load, or None if the machine's release doesn't measure it."""
 
     @property
     def offer(self) -> Resources:

@@ -64,7 +64,8 @@ class Commands:
         about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
         following = (self.follow, self.logs, self.wait, self.result, self.result_file)
         starting = (self.index, self.submit, self.attach, self.secrets_changed)
-        return {method.__name__: method for method in (*starting, *following, *about_jobs)}
+        methods = (*starting, *following, *about_jobs, self.output_files)
+        return {method.__name__: method for method in methods}
 
     async def secrets_changed(self, call: Call | None = None) -> Any:
         """Recompute this machine's tags after the user has added or removed a secret.
@@ -228,6 +229,12 @@ class Commands:
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
         return {**answer["outcome"], "files": files}
+
+    async def output_files(self, call: Call) -> Any:
+        """Return the list of a job's output files. Unlike `result`, this neither waits for the job,
+        nor lets it count as fetched, which would make it an early candidate for removal.
+        """
+        return await self._files(_job(call.params))
 
     async def _files(self, job: JobId) -> list[dict[str, Any]]:
         """Return the list of the job's output files, which may arrive in several parts."""

@@ -71,7 +71,7 @@ class JobList:
         # fills up, one peer's long list then can't crowd out the jobs of the other peers.
         for row in sorted(table.values(), key=lambda row: row.pop("position", 0)):
             row.pop("sender", None)
-            self._name_machines(row, gone)
+            self.name_machines(row, gone)
             if (room := room - len(json.dumps(row))) < 0:
                 break
             rows.append(row)
@@ -86,11 +86,12 @@ class JobList:
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
         for first in range(0, len(jobs), BATCH_JOBS):
             yield [
-                self._name_machines(row, gone)
+                self.name_machines(row, gone)
                 for row in archive.rows(jobs[first : first + BATCH_JOBS]).values()
             ]
 
-    def _name_machines(self, row: dict[str, Any], gone: set[str]) -> dict[str, Any]:
+    def name_machines(self, row: dict[str, Any], gone: set[str]) -> dict[str, Any]:
+        """Add the key "machines" to a row, without those whose ids are in `gone`, and return it."""
         machines = list(
             dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ())))
         )[:MACHINES_MAX]

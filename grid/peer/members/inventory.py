@@ -28,7 +28,15 @@ from grid.peer.members.releases import read_any_info
 from grid.protocol import features
 from grid.protocol.codec import CodecError
 from grid.protocol.messages import Describe, Described, decode, encode
-from grid.protocol.occupancy import HOLDERS_MAX, TAGS_MAX, TEXT_CHARS_MAX, Device, Holder, Occupancy
+from grid.protocol.occupancy import (
+    HOLDERS_MAX,
+    TAGS_MAX,
+    TEXT_CHARS_MAX,
+    Device,
+    Holder,
+    Load,
+    Occupancy,
+)
 from grid.scheduler.obstacles import Machines
 from grid.scheduler.waiting import some
 from grid.transport.errors import TransportError
@@ -67,7 +75,13 @@ class Inventory:
     """The resources of the grid's machines, as far as this peer knows them."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, profile: Profile, nursery: Nursery, alone: Callable[[], str]
+        self,
+        node: Node,
+        mesh: Mesh,
+        profile: Profile,
+        nursery: Nursery,
+        alone: Callable[[], str],
+        load: Callable[[], Load],
     ) -> None:
         """`alone` returns the reason why this peer reaches none of the other members, or ""."""
         self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
@@ -76,6 +90,7 @@ class Inventory:
         self._mesh = mesh
         self._profile = profile
         self._alone = alone
+        self._load = load
         self._devices: tuple[Device, ...] = ()
         self._far: dict[PeerId, Contact] = {}
         """The members that the last crawl found, but that are not in the routing table."""
@@ -112,17 +127,17 @@ class Inventory:
             is_shared=self._profile.runs() != "own",
             is_whole=len(tags) == len(slots.tags),
             until_s=self._profile.options.until_s,
+            load=self._load(),
         )
 
     # ---- the whole grid ----
 
-    async def survey(self, for_progress: bool = False) -> dict[PeerId, Occupancy | None]:
+    async def survey(self, rate: float = REQUESTS_PER_S) -> dict[PeerId, Occupancy | None]:
         """Return the account of each running member, with this machine's first.
 
-        The value is None for a machine that has not answered yet. With `for_progress`, older
-        answers are good enough. This method returns after about `SURVEY_S` at the latest.
+        The value is None for a machine that has not answered yet. On average, `rate` machines are
+        asked per second. This method returns after about `SURVEY_S` at the latest.
         """
-        rate = PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S
         with trio.move_on_after(SURVEY_S):
             await self._refresh(self._accounts, rate, SURVEY_S)
         found: dict[PeerId, Occupancy | None] = {self._mesh.id: await self._own()}
@@ -138,7 +153,7 @@ class Inventory:
         self, run: JobRun, for_progress: bool, runs: Callable[[PeerId, JobSpec], bool]
     ) -> Machines:
         """Survey the machines for a job that this peer leads. `runs` says which accept the job."""
-        accounts = await self.survey(for_progress)
+        accounts = await self.survey(PROGRESS_REQUESTS_PER_S if for_progress else REQUESTS_PER_S)
         unfit = run.helpers.reasons if run.helpers is not None else {}
         return Machines(
             run.job,
