@@ -1,0 +1,74 @@
+"""Implements `grid report`, which writes a job's page as one self-contained HTML file."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from cli.display.console import console
+from cli.display.text import clean, format_size, short
+from cli.errors import UsageError
+from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from grid.ipc import umask
+from grid.ipc.control_client import ControlError
+from grid.protocol.job import FINAL
+from grid.storage.disk import write_file
+
+
+def report(
+    job: LastJob = "last",
+    output: Annotated[
+        str | None,
+        typer.Option(
+            "--output",
+            "-o",
+            metavar="FILE",
+            help="The file to write, or - for stdout (default: report-ID.html).",
+        ),
+    ] = None,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """Write a job's timeline, tasks and output into one HTML file."""
+    from cli.ui.readers import JobReader
+    from cli.ui.report import report_html
+
+    if json and output == "-":
+        raise UsageError("--json and -o - can't be used together, since both write to stdout")
+    home, client = open_client()
+    with client:
+        full = resolve_job(home, client, job)
+        reader = JobReader(full)
+        view = reader.view(client)
+        page = report_html(view, reader.output(client), reader.files(client)).encode()
+    if output == "-":
+        console.raw(page)
+        return
+    path = output or ""
+    if not os.path.basename(path) or os.path.isdir(path):
+        path = os.path.join(path, f"report-{short(full)}.html")
+    _write(path, page)
+    if json:
+        console.record({"job": full, "path": os.path.abspath(path), "size": len(page)})
+    else:
+        so_far = "" if view["job"]["state"] in FINAL else ". The job has not ended yet"
+        console.say(f"wrote {clean(path)} ({format_size(len(page))}){so_far}")
+
+
+def _write(path: str, page: bytes) -> None:
+    """Write a file whole or not at all. Raises ControlError."""
+    try:
+        if os.path.exists(path) and not os.path.isfile(path):
+            # A device or a pipe, such as /dev/stdout, must not be replaced.
+            Path(path).write_bytes(page)
+        else:
+            mode = (
+                os.stat(path).st_mode & 0o777 if os.path.exists(path) else 0o666 & ~umask.current()
+            )
+            write_file(Path(os.path.realpath(path)), page, mode)
+    except OSError as error:
+        message = f"can't write {clean(path)}: {error.strerror}"
+        raise ControlError("output", message, "choose another file with -o") from None
