@@ -45,7 +45,12 @@ without a valid secret don't get that far, so strangers can't use up the number.
 JOBS_REMEMBERED_MAX: Final = 8
 """The number of recently viewed jobs whose traces stay in memory."""
 FILE_NAME_CHARS_MAX: Final = 200
-MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+MEDIA_TYPES: Final = {
+    ".html": "text/html",
+    ".css": "text/css",
+    ".js": "text/javascript",
+    ".svg": "image/svg+xml",
+}
 _PAGE: Final = package_files("cli.ui") / "page"
 
 

@@ -119,6 +119,8 @@ def test_every_answer_has_the_protective_headers_and_no_cookie(ui, job):
 
 def test_only_the_page_and_the_named_operations_are_reachable(ui, job):
     assert ui("/").headers["Content-Type"] == "text/html; charset=utf-8"
+    for name in re.findall(r'(?:src|href)="(\w+\.\w+)"', ui("/").body.decode()):
+        assert ui(f"/{name}").status == 200, name
     for path in ("/../api.py", "/%2e%2e/api.py", "/api/leave", "/api/invite", "/api/jobs/last"):
         assert ui(path).status == 404, path
     assert ui(f"/api/jobs/{job}/forget", {}).status == 405
