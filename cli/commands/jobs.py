@@ -13,8 +13,9 @@ from typing import Annotated, Any
 
 import typer
 
+from cli.commands.watching.ending import ending_lines
 from cli.display.console import console, is_terminal, size
-from cli.display.overview import in_order, job_lines, owner_of, plain_jobs
+from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import Cell, format_age, format_duration, format_size, listed, short, table
 from cli.display.verify import checks_of
 from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
@@ -25,6 +26,8 @@ UNREADABLE_SHOWN_MAX = 5
 """`grid jobs` warns about stored data that this machine can't read. It shows at most this many
 warnings, because more would push the list of jobs off the screen.
 """
+MACHINES_SHOWN_MAX = 8
+"""The row "ran on" names at most this many machines. The table of finished tasks has them all."""
 
 
 def jobs(json: Json = False, debug: Debug = False) -> None:
@@ -90,6 +93,12 @@ def _show(job: Mapping[str, Any]) -> None:
     split = bool(job.get("conflicts"))
     uncopied = int(job.get("uncopied_bytes") or 0)
     epoch = f" (epoch {job.get('epoch', 0)})" if split else ""
+    helpers = [
+        name(peer)
+        for peer, tally in dict(job.get("peers") or {}).items()
+        if peer != leader and (tally.get("done") or tally.get("executed"))
+    ]
+    role = " (the script)" if helpers else ""
     took = ""
     if job.get("ended_s") and job.get("submitted_s"):
         took = format_duration(job["ended_s"] - job["submitted_s"])
@@ -103,7 +112,7 @@ def _show(job: Mapping[str, Any]) -> None:
         "submitted": format_age(job.get("submitted_s")),
         "took": took,
         "error": str(job.get("error") or ""),
-        "runs on": f"{name(leader)}{epoch}"
+        "runs on": listed([f"{name(leader)}{role}{epoch}", *helpers], MACHINES_SHOWN_MAX)
         if leader
         else "no machine now. To see why, type: grid explain",
         "copies on": ", ".join(map(name, job.get("replicas", ()))),
@@ -125,7 +134,9 @@ def _show(job: Mapping[str, Any]) -> None:
     if job.get("state") not in ("running", "pending"):
         fields["ran on"] = fields.pop("runs on")
     properties: list[list[str | Cell]] = [
-        [(title, "dim"), value] for title, value in fields.items() if value
+        [("" if number else title, "dim"), line]
+        for title, value in fields.items()
+        for number, line in enumerate(value.splitlines())
     ]
     _titles, *lines = table(["", ""], properties)
     if stages := list(job.get("stages", ())):
@@ -194,17 +205,22 @@ def cancel(
 
 
 def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
-    """Say why a job's tasks are waiting, and where its time went."""
+    """Say why a job's tasks are waiting or how it ended, and where its time went."""
     home, client = open_client()
     with client:
         full = resolve_job(home, client, job)
         found = client.call("explain", job=full)
+        shown = client.call("show", job=full)
+        has_ended = shown.get("state") not in LIVE_STATES
+        ending = ending_lines(client, full, shown) if has_ended and not json else []
         findings = Findings.read(client, full)
     if json:
-        console.record({"job": full, **found, **findings.keys})
+        console.record({"job": full, "state": shown.get("state"), **found, **findings.keys})
         return
     reasons = list(found.get("reasons", ()))
-    if reasons:
+    if ending:
+        console.lines(ending)
+    elif reasons:
         console.lines(
             [[(str(reason.get("text") or jsonlib.dumps(reason)), "")] for reason in reasons]
         )

@@ -219,6 +219,12 @@ def test_show_of_a_job_without_a_leader(monkeypatch: pytest.MonkeyPatch, peer: G
     assert "no machine now. To see why, type: grid explain" in shown(monkeypatch, peer, leader="")
 
 
+def test_show_aligns_the_lines_of_an_error(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:
+    text = shown(monkeypatch, peer, state="failed", error="uv failed:\nno wheel")
+    assert "\nerror      uv failed:\n           no wheel\n" in text
+    assert peer("explain", "last").stdout.startswith("job.py failed: uv failed:\n  no wheel\n")
+
+
 def test_show_of_a_job_that_ended_twice(monkeypatch: pytest.MonkeyPatch, peer: Grid) -> None:
     other = {"branch": "ab" * 20, "state": "failed", "leader": "bb" * 20}
     text = shown(
