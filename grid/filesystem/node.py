@@ -216,8 +216,8 @@ class FileNode:
             return Outcome(errno.E2BIG)
         if isinstance(operation, Merge) and outcome.files:
             log.warning(
-                "peer %s changed files during a network split: see grid ls grid://%s",
-                peer.hex()[:8],
+                "%s changed files during a network split: see grid ls grid://%s",
+                self.peers.members.name(peer),
                 CONFLICTS,
             )
         return outcome

@@ -495,7 +495,10 @@ class Peer:
             helper.over,
             self.stop.cancel,
         )
-        self.links.name = self.inventory.name = members.name
+        self.links.name = self.inventory.name = services.name_of = members.name
+        self.router.name = outgoing.name = replicas.name = members.name
+        if services.fetcher is not None:
+            services.fetcher.name = members.name
         self._accounts = Accounts(home, self._profile, members, node, mesh, machine.wall_s)
         self.files.node.peers.members = KnownMembers(
             membership,

@@ -106,6 +106,8 @@ class MessageRouter:
         """An event that `Peer` sets once it has assigned all the attributes above."""
         self.counters: Counter[str] = Counter()
         self.blobs = BlobServer(store)
+        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        """A function that returns a machine's name for a message to the user."""
 
     # ---- connections ----
 
@@ -145,12 +147,12 @@ class MessageRouter:
             log.debug("a message from %s was dropped: %s", peer.hex()[:8], error)
         # Either this machine's disk has failed, or the job has ended here in the meantime.
         except OSError as error:
-            log.warning("a message from %s could not be handled: %s", peer.hex()[:8], error)
+            log.warning("a message from %s could not be handled: %s", self.name(peer), error)
         # Any other exception is a bug in peergrid. The connection also serves other jobs, so it
         # stays open and only this message is lost.
         except Exception as error:
             self.counters["faults"] += 1
-            log_fault(f"a message from {peer.hex()[:8]}", error)
+            log_fault(f"a message from {self.name(peer)}", error)
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:
         """Return the encoded answer to a request. Raises RemoteError if the request is refused."""

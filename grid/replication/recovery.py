@@ -114,13 +114,15 @@ class QuorumRecovery:
         ],
         knowledge: Knowledge,
         found: bool,
+        name: Callable[[PeerId], str],
     ) -> None:
         """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
 
         `ask` sends a survey to a peer. `open_branch` founds a branch. It is called with the
         replica, the new branch, the encoded state of the job, the log entries after that state, and
-        the surviving peers.
+        the surviving peers. `name` returns a machine's name for a message to the user.
         """
+        self._name = name
         self.waiting = ""
         """A message for users that says why the job has no leader, or "" if there is nothing to
         report.
@@ -225,7 +227,7 @@ class QuorumRecovery:
         # The job of a revoked submitter needs a leader only in order to be cancelled.
         strict = replica.spec.options.strict and not replica.is_submitter_revoked
         verdict = judge(replica.node, end, raft_log.config, answers, strict, replica.revoked())
-        self.waiting = _waiting_message(replica, verdict)
+        self.waiting = _waiting_message(replica, verdict, self._name)
         log.debug(
             "job %s has no leader (recovery step: %s): %s",
             replica.job.hex()[:8],
@@ -310,12 +312,12 @@ def standing(replica: Replica, knowledge: Knowledge) -> Standing:
     return replica.standing_branch, *base(replica, knowledge), replica.job_state.outcome is not None
 
 
-def _waiting_message(replica: Replica, verdict: Verdict) -> str:
+def _waiting_message(replica: Replica, verdict: Verdict, name: Callable[[PeerId], str]) -> str:
     """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
     revoked = replica.revoked()
     names = ", ".join(
-        sorted("revoked" if n.peer in revoked else n.peer.hex()[:8] for n in verdict.missing)
+        sorted("revoked" if n.peer in revoked else name(PeerId(n.peer)) for n in verdict.missing)
     )
     # `what` completes a sentence such as "3 of 5 replicas can't be reached (<peers>): ...".
     match verdict.step:
@@ -324,7 +326,7 @@ def _waiting_message(replica: Replica, verdict: Verdict) -> str:
         case Step.STRICT:
             what = "a strict job waits for a majority of them"
         case Step.FOLLOW:
-            what = f"peer {verdict.opener.peer.hex()[:8]} has the newest copy and will take over"
+            what = f"{name(PeerId(verdict.opener.peer))} has the newest copy and will take over"
         case Step.OPEN:
             what = "the job will continue from this machine's copy"
         case _:

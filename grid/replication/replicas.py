@@ -163,6 +163,8 @@ class ReplicaManager:
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
+        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
         self._busy: dict[JobId, trio.Lock] = {}
         # Each item is the job, the branch and this peer's incarnation in an abandoned group.
@@ -294,7 +296,13 @@ class ReplicaManager:
         """Run a replica and its maintenance tasks until it ends, and then clean up."""
         repair = GroupRepair(replica, self._clock, self._client)
         recovery = QuorumRecovery(
-            replica, self._clock, self._client.survey, self._open_branch, self._knowledge, loaded
+            replica,
+            self._clock,
+            self._client.survey,
+            self._open_branch,
+            self._knowledge,
+            loaded,
+            self.name,
         )
         self._recoveries[replica] = recovery
         try:

@@ -682,7 +682,7 @@ class JobRun:
         """
         if self._recorder is not None:
             self._recorder.tell(
-                f"idle:{reason[:64]}", f"peer {peer.hex()[:8]} can't help: {reason}"
+                f"idle:{reason[:64]}", f"{self._services.name_of(peer)} can't help: {reason}"
             )
 
     async def _time_out(self, timeout_s: float) -> None:

@@ -88,6 +88,14 @@ def describe(
     }
 
 
+def machines_in(shown: Mapping[str, Any]) -> list[PeerId]:
+    """Return the machines that an object from `describe` refers to."""
+    verify = shown.get("verify", {})
+    found = [shown.get("leader"), *shown.get("replicas", ()), *shown.get("peers", ())]
+    found += [*verify.get("quarantined", ()), *(each["peer"] for each in verify.get("failing", ()))]
+    return [PeerId(bytes.fromhex(peer)) for peer in sorted(set(filter(None, found)))]
+
+
 def pack_shown(shown: dict[str, Any]) -> bytes:
     """Compress an object from `describe`. An ended job stores it in the last event of its log."""
     left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")

@@ -187,6 +187,8 @@ class JobData:
                 kind, known[0] if len(known) == 1 else b"", max(0, size) * is_first
             ):
                 path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
+        except BlobUnavailable as error:
+            raise BlobLostError(error.describe(self._fetcher.name)) from error
         except BLOB_ERRORS as error:
             raise BlobLostError(str(error)) from error
         finally:
@@ -369,7 +371,9 @@ class JobData:
                 await self._fetcher.fetch_part(
                     blob, wanted.size, holders, wanted.offset, wanted.length, path, self._find
                 )
-        except (BlobUnavailable, OSError) as error:
+        except BlobUnavailable as error:
+            raise BlobLostError(error.describe(self._fetcher.name)) from error
+        except OSError as error:
             raise BlobLostError(str(error)) from error
         return self.exchange.give(path, wanted.into)
 

@@ -46,6 +46,8 @@ class OutgoingQueue:
     """
 
     def __init__(self, mesh: Mesh, nursery: Nursery, lost: Callable[[PeerId], None]) -> None:
+        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        """A function that returns a machine's name for a message to the user."""
         self._mesh = mesh
         self._nursery = nursery
         self._lost = lost
@@ -59,9 +61,7 @@ class OutgoingQueue:
             self._nursery.start_soon(self._deliver, peer)
             return
         if len(queue) >= QUEUE_MAX:
-            log.warning(
-                "peer %s is not reading its messages, so its queue was dropped", peer.hex()[:8]
-            )
+            log.warning("%s is not reading its messages, so its queue was dropped", self.name(peer))
             queue.clear()
             self._lost(peer)
             return
@@ -84,6 +84,6 @@ class OutgoingQueue:
                 # Any other error, such as an oversized message, is a local bug. The peer is not at
                 # fault, so only this message is dropped.
                 except Exception:
-                    log.exception("a message for peer %s was dropped", peer.hex()[:8])
+                    log.exception("a message for %s was dropped", self.name(peer))
         finally:
             del self._queues[peer]

@@ -128,6 +128,8 @@ class Services:
     take that change as a sign of damage (see `Loans`).
     """
     wall_s: Callable[[], float] = time.time
+    name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    """A function that returns a machine's name for a message to the user."""
     lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)
     """This machine's part of the traces of its recent jobs, with the most recent job last."""
     _numbers: Iterator[int] = field(default_factory=itertools.count)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.commands.follower import Follower
@@ -22,6 +21,7 @@ from grid.peer.control import Call, Handler
 from grid.peer.takeover.standby import until_standby
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
+from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobMissing, BlobUnavailable
 
 if TYPE_CHECKING:
@@ -301,17 +301,12 @@ class Commands:
     async def show(self, call: Call) -> Any:
         """Return a job's description for `grid show`, with the names of its machines."""
         shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
-        peers = {*shown.get("replicas", ()), *shown.get("peers", ()), shown.get("leader")} - {
-            "",
-            None,
-        }
-        return {
-            "needs": [],
-            **shown,
-            "names": {
-                peer: self.presence.name(PeerId(bytes.fromhex(peer))) for peer in sorted(peers)
-            },
-        }
+        # A machine that this one has never met keeps the name that the answering machine gave it.
+        told, names = shown.get("names", {}), {}
+        for peer in machines_in(shown):
+            name, id_ = self.presence.name(peer), peer.hex()
+            names[id_] = told.get(id_, name) if name == id_[:8] else name
+        return {"needs": [], **shown, "names": names}
 
     async def resolve(self, call: Call) -> Any:
         """Return a job's full id. The parameter "prefix" is the job's name or the start of its

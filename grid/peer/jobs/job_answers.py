@@ -35,7 +35,7 @@ from grid.protocol.messages import Answer, Ask, Question
 from grid.protocol.transcript import digest as digest_of
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.obstacles import Machines
-from grid.scheduler.summary import STAGES_TOLD_MAX, outcome_of
+from grid.scheduler.summary import STAGES_TOLD_MAX, machines_in, outcome_of
 from grid.scheduler.waiting import concerns_machines, explain, leaderless, why_held
 from grid.storage.job_output import JobOutput
 
@@ -122,7 +122,7 @@ class JobAnswers:
             case "poll":
                 return await self._poll(run, source, params)
             case "show":
-                return self.jobs.describe(job), b""
+                return self._show(job), b""
             case "files":
                 return _files(output.outcome, int(params.get("index", -1)))
             case "task_log":
@@ -134,11 +134,19 @@ class JobAnswers:
                 return {"state": output.state}, b""
             case "explain":
                 for_progress = bool(params.get("for_progress"))
-                return {"reasons": await self._explain(run, for_progress) if run else []}, b""
+                if run is None or output.outcome is not None:
+                    return {"reasons": []}, b""
+                return {"reasons": await self._explain(run, for_progress)}, b""
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
         raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
+
+    def _show(self, job: JobId) -> dict[str, Any]:
+        """Return a job's description, with names for the machines that the asker has never met."""
+        shown = self.jobs.describe(job)
+        names = {peer.hex(): self.jobs.names([peer]) for peer in machines_in(shown)}
+        return {**shown, "names": names}
 
     async def _explain(self, run: JobRun, for_progress: bool) -> list[dict[str, Any]]:
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
@@ -213,7 +221,7 @@ class JobAnswers:
                 )
                 return _with_outcome(answer, hosted.output), body
             case "show":
-                return self.jobs.describe(hosted.job), b""
+                return self._show(hosted.job), b""
             case "explain":
                 log = hosted.replica.job_state if hosted.replica is not None else None
                 return {"reasons": leaderless(self.jobs.why_leaderless(hosted.job), log)}, b""

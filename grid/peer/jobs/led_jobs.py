@@ -159,6 +159,7 @@ class LedJobs:
             lacks_feature=needs.lacks,
             need=needs.ask,
             on_blocked=run.report_blocked,
+            name_of=lambda peer: members.names([peer]),
             open_gate=partial(open_gate, run, members),
         )
         return Helpers(

@@ -45,7 +45,7 @@ from grid.protocol.gossip.job_board import Entry
 from grid.protocol.job import FINAL, JobId, SignedSpec, open_spec
 from grid.protocol.lineage import Lineage, prove
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
-from grid.transport.errors import RemoteError, TransportError
+from grid.transport.errors import PeerUnreachable, RemoteError, TransportError
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
@@ -160,7 +160,8 @@ class JobQueries:
             message, _, hint = str(error).partition("\n")
             raise ControlError(error.code, message, hint) from None
         except (TransportError, codec.CodecError, trio.TooSlowError) as error:
-            raise ControlError("leader-unreachable", f"{name} can't be reached: {error}") from None
+            why = error.why if isinstance(error, PeerUnreachable) else error
+            raise ControlError("leader-unreachable", f"{name} can't be reached: {why}") from None
         raise ControlError("leader-unreachable", f"{name} gave no answer")
 
     def holders(self, job: JobId) -> list[PeerId]:

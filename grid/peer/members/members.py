@@ -94,6 +94,8 @@ class Members:
             member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng
         )
         self.directory = Directory(home, profile.name, member, roster)
+        for key, machine in self.directory.machines().items():
+            self.presence.remember(peer_id(key), machine.name)
         self.commands = MemberCommands(
             member, self.node, sync, self.admission, self.directory, profile.trust
         ).table()

@@ -82,6 +82,10 @@ class Presence:
         and the mark lets that check report it as gone.
         """
         self._reached.add(peer)
+        self.remember(peer, name)
+
+    def remember(self, peer: PeerId, name: str) -> None:
+        """Record the name of a machine, which need not be running."""
         if name and (peer in self._names or len(self._names) < NAMES_MAX):
             self._names[peer] = name[:NAME_CHARS_MAX]
 

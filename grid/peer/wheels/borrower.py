@@ -301,7 +301,9 @@ class Borrower:
                 return
             # `zipfile` raises many kinds of errors for a malformed file.
             except Exception as error:
-                log.warning("%s from %s is refused: %s", wheel.name, member.hex()[:8], error)
+                log.warning(
+                    "%s from %s is refused: %s", wheel.name, self.jobs.names([member]), error
+                )
                 search.note(wanted.key, member, "it has offered a file that is not the job's wheel")
                 sha256 = ""
         if not sha256:

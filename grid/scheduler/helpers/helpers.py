@@ -94,6 +94,8 @@ class HelperPolicy:
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
+    name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    """A function that returns a machine's name for a message to the user."""
     open_gate: Callable[[GateContext], ResultGate] = lambda context: OpenGate(context.scheduler)
     """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
     gate checks them first.
@@ -361,8 +363,8 @@ class Helpers:
                 if dropped > 0 and lines:
                     stage, index, _, _ = lines[-1]
                     text = (
-                        f"({dropped} bytes of output on peer {peer.hex()[:8]} were left out: "
-                        "its tasks print too fast)\n"
+                        f"({dropped} bytes of output on {self._policy.name_of(peer)} were left "
+                        "out: its tasks print too fast)\n"
                     )
                     self.scheduler.print_from(peer, stage, index, 2, text.encode())
             case Have(blobs=blobs, sizes=sizes, tasks=tasks):

@@ -6,11 +6,13 @@ peer can verify a blob that it receives. Peers transfer a large blob in chunks o
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NewType, TypeAlias
 
 from blake3 import blake3
+
+from dht.core.identity import PeerId
 
 BlobId = NewType("BlobId", bytes)
 """The name of a blob: the 32-byte BLAKE3 hash of its content."""
@@ -69,9 +71,13 @@ class BlobUnavailable(Exception):
     def __init__(self, blob: BlobId, tried: Mapping[bytes, str]) -> None:
         self.blob = blob
         self.tried = dict(tried)
-        reasons = "; ".join(f"{peer.hex()[:12]}: {why}" for peer, why in self.tried.items())
-        super().__init__(
-            f"blob {blob.hex()[:12]} is not available from any peer "
+        super().__init__(self.describe(lambda peer: peer.hex()[:12]))
+
+    def describe(self, name: Callable[[PeerId], str]) -> str:
+        """Return the error's text, in which each peer is called `name(peer)`."""
+        reasons = "; ".join(f"{name(PeerId(peer))}: {why}" for peer, why in self.tried.items())
+        return (
+            f"blob {self.blob.hex()[:12]} is not available from any peer "
             f"({reasons or 'no holder is known'})"
         )
 

@@ -82,6 +82,8 @@ class Fetcher:
         """
         self.store = store
         self.meter = Meter()
+        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        """A function that returns a machine's name for a message to the user."""
         self._read_unmeasured = read
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}

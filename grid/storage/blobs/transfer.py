@@ -192,6 +192,8 @@ class Transfer:
         except NOT_HELD:
             holder.gone = "does not hold it"
             return None
+        except transport.PeerUnreachable as failure:
+            error = f"can't be reached: {failure.why}"
         # Any network error counts against this holder only, and must not end the download.
         except Exception as failure:
             error = f"{type(failure).__name__}: {failure}".splitlines()[0]
