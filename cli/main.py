@@ -69,6 +69,7 @@ COMMANDS = {
     "cancel": Command("cli.commands.jobs", "cancel", JOBS),
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),
+    "tasks": Command("cli.commands.watching.tasks", "tasks", JOBS),
     "report": Command("cli.commands.watching.report", "report", JOBS),
     "put": Command("cli.commands.fs_transfer", "put", FILES),
     "get": Command("cli.commands.fs_transfer", "get", FILES),

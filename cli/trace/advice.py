@@ -120,7 +120,8 @@ class _Job:
 
     def share(self, seconds: float) -> str:
         """Format a part of the job's time, as in "40s of 45s"."""
-        return f"{format_duration(min(seconds, self.seconds))} of {format_duration(self.seconds)}"
+        times = min(seconds, self.seconds), self.seconds
+        return " of ".join(format_duration(each if each < 10 else round(each)) for each in times)
 
     def name(self, peer: str) -> str:
         return self._names.get(peer) or short(peer)

@@ -1,0 +1,126 @@
+"""Implements `grid tasks`, which lists the single tasks that a job's trace has recorded."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated, Any, Final
+
+import typer
+from rich.cells import cell_len
+
+from cli.display.console import console, is_terminal, size
+from cli.display.text import (
+    Cell,
+    Line,
+    fit,
+    fit_line,
+    format_duration,
+    format_size,
+    one_line,
+    plural,
+    short,
+    table,
+)
+from cli.errors import UsageError
+from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from cli.trace.reading import JobTrace, TraceReader
+from grid.protocol.job import FINAL
+from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX
+from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
+
+TERMINAL_TASKS_MAX: Final = 40
+"""The most tasks that are listed on a terminal. A pipe and `--json` get all of them."""
+MACHINE_WIDTH_MAX: Final = 20
+"""The width to which machines' names are cut on a terminal, to leave room for the arguments."""
+_STYLES: Final = {FAILED: "red", RAISED: "yellow", RETRIED: "yellow", RUNNING: "cyan"}
+
+
+def tasks(
+    job: LastJob = "last",
+    failed: Annotated[
+        bool, typer.Option("--failed", help="List the tasks that failed after all retries.")
+    ] = False,
+    running: Annotated[
+        bool, typer.Option("--running", help="List the tasks that are running now.")
+    ] = False,
+    slowest: Annotated[
+        bool, typer.Option("--slowest", help="List the slowest tasks first.")
+    ] = False,
+    json: Json = False,
+    debug: Debug = False,
+) -> None:
+    """List a job's running, slow and failed tasks, with machine, time, memory and arguments."""
+    if failed + running + slowest > 1:
+        raise UsageError(
+            "--failed, --running and --slowest can't be combined", "choose one of them"
+        )
+    home, client = open_client()
+    with client:
+        full = resolve_job(home, client, job)
+        trace = TraceReader(full).read(client)
+    state = FAILED if failed else RUNNING if running else ""
+    rows = [row for row in trace.tasks() if state in ("", row["state"])]
+    if slowest:
+        rows.sort(key=lambda row: -row["seconds"])
+    if json:
+        console.record({"job": full, "tasks": rows, "missing": trace.missing()})
+        return
+    width = size()[0] if is_terminal(sys.stdout) else 0
+    shown = rows[:TERMINAL_TASKS_MAX] if width else rows
+    if shown:
+        console.lines(_lines(shown, width))
+    if len(shown) < len(rows):
+        console.say(f"and {len(rows) - len(shown):,} more, which a pipe or --json gets too")
+    for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
+        console.say(note, "dim" if rows else "")
+    if first := next((row for row in rows if row["state"] == FAILED), None):
+        command = f"grid logs {short(full)} --task {first['stage']}:{first['index']}"
+        console.say(f"to see a task's output and traceback: {command}", "dim")
+
+
+def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
+    """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
+    cells: list[list[str | Cell]] = [
+        [
+            f"{row['stage']}:{row['index']}",
+            (row["state"], _STYLES.get(row["state"], "")),
+            fit(row["machine"], MACHINE_WIDTH_MAX) if width else row["machine"],
+            format_duration(row["seconds"]) if row["peer"] else "",
+            format_size(row["peak_bytes"]) if row["peak_bytes"] else "",
+            one_line(row["function"] + row["arguments"]),
+        ]
+        for row in rows
+    ]
+    titles, *body = table(["task", "state", "machine", "time", "memory", "call"], cells)
+    lines = [titles]
+    for row, line in zip(rows, body, strict=True):
+        lines.append(line)
+        if error := row["error"].strip():
+            indent = " " * cell_len(line[0][0])
+            lines.append([(indent + one_line(error.splitlines()[-1]), "dim")])
+    return [fit_line(line, width) for line in lines] if width else lines
+
+
+def _unlisted(trace: JobTrace, state: str, rows: list[dict[str, Any]]) -> str:
+    """Say which of the tasks in `state` are not in `rows`, or why there are none."""
+    job = trace.job
+    failed = sum(stage["failed"] for stage in job["stages"])
+    if state == RUNNING:
+        if job["state"] in FINAL:
+            return "no task is running, since the job has ended"
+        return "" if rows else f"no task is running. To see why: grid explain {short(job['id'])}"
+    listed = len({(row["stage"], row["index"]) for row in rows if row["state"] != RUNNING})
+    if state == FAILED:
+        if failed <= listed:
+            return "" if rows else "no task has failed"
+        return (
+            f"{plural(failed, 'task')} failed, and the trace has {listed:,} of them: "
+            f"it keeps the first {FAILURES_MAX}"
+        )
+    ended = failed + sum(stage["done"] for stage in job["stages"])
+    if ended <= listed:
+        return "" if rows else "the job has not run any task"
+    return (
+        f"not listed: {plural(ended - listed, 'task')}. Short tasks are only counted, and each "
+        f"machine keeps its {SLOWEST_MAX} slowest and its first {FAILURES_MAX} failures"
+    )
